@@ -63,8 +63,8 @@ fn enclosing_step() -> Option<EnclosingStep> {
 /// Refuses a run that would deadlock on a mutex held by the enclosing step.
 pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
     let Some(enclosing) = enclosing_step() else { return Ok(()) };
-    let graph = graph::decode(graph)
-        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
+    let graph =
+        graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |name: &&str| {
         let current = mutexes::holder(&project.mutexes(), name);

@@ -29,8 +29,10 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
     let measured = with_unique_name(submission(0, "bench", work))?;
-    let large =
-        arguments.beside.map(|stubs| with_unique_name(submission_of_stubs(stubs))).transpose()?;
+    let large = arguments
+        .concurrent
+        .map(|stubs| with_unique_name(submission_of_stubs(stubs)))
+        .transpose()?;
 
     let started_at = Instant::now();
     let run = cluster.submit(measured.into())?.run;
@@ -65,7 +67,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         submitted_s: submitted.as_secs_f64(),
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
-        beside: contention,
+        concurrent: contention,
         cluster: Some(ClusterReport { workers: workers.len(), run_id: run.to_string() }),
         local: None,
     })

@@ -50,7 +50,7 @@ pub struct BenchArguments {
     pub function: BenchFunction,
     /// Measure chain latency while a second run with this many stub steps executes
     #[arg(long, value_name = "STUBS", value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
-    pub beside: Option<u32>,
+    pub concurrent: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
@@ -99,9 +99,9 @@ fn print_report(
     arguments: &BenchArguments,
     measure: impl FnOnce() -> anyhow::Result<BenchReport>,
 ) -> Result<(), Error> {
-    if arguments.beside.is_some() && arguments.shape != Shape::Chain {
-        let error = Error::new(Code::Usage, "--beside requires --shape chain");
-        return Err(error.with_help("dagmar bench --shape chain --beside STUBS"));
+    if arguments.concurrent.is_some() && arguments.shape != Shape::Chain {
+        let error = Error::new(Code::Usage, "--concurrent requires --shape chain");
+        return Err(error.with_help("dagmar bench --shape chain --concurrent STUBS"));
     }
     let printed = measure().and_then(|report| {
         let text = match arguments.output {
@@ -141,7 +141,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
     let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
     let before = BaselineTimings::measure(arguments, threads)?;
-    let measured = measure_embedded(directory, work, is_chain, arguments.beside)?;
+    let measured = measure_embedded(directory, work, is_chain, arguments.concurrent)?;
     let baselines = before.add(BaselineTimings::measure(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
@@ -162,7 +162,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
         wall_s: measured.wall.as_secs_f64(),
         trials_per_s: rate,
         submitted_s: measured.submitted.as_secs_f64(),
-        beside: measured.concurrent_hops,
+        concurrent: measured.concurrent_hops,
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         cluster: None,
@@ -293,7 +293,7 @@ fn submission(request: u128, run: &str, work: Workload) -> Submission {
 }
 
 fn submission_of_stubs(stubs: u32) -> Submission {
-    submission(2, "beside", shapes::workload(Shape::Layers, BenchFunction::Stub, stubs))
+    submission(2, "concurrent", shapes::workload(Shape::Layers, BenchFunction::Stub, stubs))
 }
 
 /// Waits until any node of the run is ready or has ended.
@@ -369,7 +369,7 @@ fn concurrent_hops(
         quantile_ms(&mut times, quantile).ok_or_else(|| {
             unmeasurable(
                 "the second run finished before the first hop of the chain",
-                "increase --beside",
+                "increase --concurrent",
             )
         })
     };

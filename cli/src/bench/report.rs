@@ -58,7 +58,7 @@ pub struct BenchReport {
     pub hop_p50_ms: Option<f64>,
     pub hop_p99_ms: Option<f64>,
     /// Hops while a second run was submitted and executed.
-    pub beside: Option<ConcurrentHops>,
+    pub concurrent: Option<ConcurrentHops>,
     /// The cluster that was measured; None for the embedded engine.
     pub cluster: Option<ClusterReport>,
     #[serde(flatten)]
@@ -136,8 +136,8 @@ impl BenchReport {
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
-        if let Some(beside) = &self.beside {
-            let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = beside;
+        if let Some(beside) = &self.concurrent {
+            let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = concurrent;
             line("second run", format!("submitted and finished in {took_s:.3} s"));
             line(
                 "hop under load",

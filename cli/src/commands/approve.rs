@@ -15,7 +15,7 @@ pub struct ApproveArguments {
     pub step: String,
     /// Refuse the approval, which fails the step
     #[arg(long)]
-    pub refuse: bool,
+    pub reject: bool,
     /// Comment to record in the run log with your user name
     #[arg(short, long, default_value_t, hide_default_value = true)]
     pub message: String,
@@ -26,12 +26,12 @@ pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult
     let run = session.service.resolve(&run)?;
     let approval = ApprovalRequest {
         path,
-        is_approved: !arguments.refuse,
+        is_approved: !arguments.reject,
         user: user_name().unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw())),
         comment: arguments.message.clone(),
     };
     let path = session.service.approve(&run, &approval)?;
-    let verdict = if arguments.refuse { "refused" } else { "approved" };
+    let verdict = if arguments.reject { "rejected" } else { "approved" };
     print_line(format!("{verdict} {run}/{}", format_step_path(&path)))?;
     Ok(Exit::Success)
 }

@@ -42,7 +42,7 @@ pub struct ExecuteStepArguments {
     pub masked: Vec<String>,
     /// Start time for the pipeline's timeout, such as 2026-12-24T06:00:00Z
     #[arg(long, value_name = "TIME")]
-    pub began: Option<jiff::Timestamp>,
+    pub start_time: Option<jiff::Timestamp>,
     /// Write a one-line termination message to this file
     #[arg(long, value_name = "FILE")]
     pub message: Option<PathBuf>,
@@ -101,7 +101,7 @@ fn open(
         graph: compiled.graph,
         parameters: compiled.parameters,
         masked_variables: &arguments.masked,
-        start_time: arguments.began.map(|time| WallTime(time.as_microsecond())),
+        start_time: arguments.start_time.map(|time| WallTime(time.as_microsecond())),
     };
     Ok(ExportedRun::open(&session.project, store, plan, invocation)?)
 }

@@ -1,10 +1,12 @@
 //! `dagmar help`, `dagmar version`, and `dagmar` alone.
 
 mod guides;
+mod pager;
 
 use clap::{Args, CommandFactory, Subcommand as _};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error, sanitize};
 
+use self::guides::{Guides, Relevance};
 use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
@@ -22,11 +24,13 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["help", "doctor", "completion", "version"]),
 ];
 
+const SEARCH_RESULTS_MAX: usize = 10;
+
 #[derive(Clone, Debug, Args)]
 pub struct HelpArguments {
-    /// A command, a guide, an error code such as E0102, a pipeline key such as `timeout`, or a word
-    /// to search the guides for. `guides` lists the guides, and `exit-codes` the exit codes
-    pub topic: Option<String>,
+    /// A command, a guide, an error code such as E0102, a pipeline key such as `timeout`, or words
+    /// to search for. `guides` lists the guides, and `exit-codes` lists the exit codes
+    pub topic: Vec<String>,
 }
 
 /// The layout of `dagmar --help`. clap cannot group subcommands by itself.
@@ -44,26 +48,51 @@ pub fn template() -> String {
 }
 
 pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
-    let text = match arguments.topic.as_deref() {
-        None => Arguments::command().render_long_help().to_string(),
-        Some("exit-codes") => exit::EXIT_CODES_HELP.to_owned(),
-        Some("guides") => {
-            session.hint("dagmar help NAME    shows one of these");
-            guides::index(&guides::load()?)
+    let text = match &*arguments.topic.join(" ") {
+        "" => Arguments::command().render_long_help().to_string(),
+        "exit-codes" => exit::EXIT_CODES_HELP.to_owned(),
+        "guides" => {
+            session.hint("Read one with `dagmar help NAME`.");
+            Guides::load()?.index()
         }
-        Some(topic) => topic_help(topic)?,
+        topic => topic_help(topic)?,
     };
-    guides::show(&text)?;
+    pager::show(&text)?;
     Ok(Exit::Success)
 }
 
-/// Help for everything with this name, or else the guide sections that mention it.
+/// Explains a command, a key or an error code. Otherwise shows the guide about the topic, or else
+/// lists the guides that mention it. A guide that shares its name with a command is `NAME.md`.
 fn topic_help(topic: &str) -> Result<String, Error> {
-    let guides = guides::load()?;
+    let guides = Guides::load()?;
+    let matches = guides.search(topic.trim_end_matches(".md"));
+    let definitions = definitions(topic);
+    let best = matches.first();
+    if !definitions.is_empty() {
+        let guide = best.filter(|best| best.relevance >= Relevance::Heading).map(|best| {
+            format!("\nSee also \"{}\": dagmar help {}.md\n", best.heading, best.guide.name)
+        });
+        return Ok(definitions.join("\n") + &guide.unwrap_or_default());
+    }
+    match best {
+        Some(best) if best.relevance >= Relevance::Title => Ok(best.guide.text.clone()),
+        Some(_) => {
+            let rows = matches.iter().take(SEARCH_RESULTS_MAX).map(|found| {
+                format!("dagmar help {:26}{}\n", format!("{}.md", found.guide.name), found.heading)
+            });
+            Ok(rows.collect())
+        }
+        None => Err(Error::new(Code::NotFound, format!("no help found for {}", sanitize(topic)))
+            .with_help("dagmar help guides    lists all guides")),
+    }
+}
+
+/// The help of the command, the keys and the error code with this name.
+fn definitions(topic: &str) -> Vec<String> {
     let mut dagmar = Arguments::command();
     dagmar.build();
-    let command = dagmar.find_subcommand_mut(topic).map(|it| it.render_long_help().to_string());
-    let mut parts: Vec<String> = command.into_iter().collect();
+    let command = topic.split(' ').try_fold(&mut dagmar, clap::Command::find_subcommand_mut);
+    let mut parts = Vec::from_iter(command.map(|it| it.render_long_help().to_string()));
     for row in dagmar_compiler::explain(topic) {
         let cells = row.cells.iter().filter_map(|(heading, text)| match *heading {
             // The machine-readable name of an error code.
@@ -73,12 +102,7 @@ fn topic_help(topic: &str) -> Result<String, Error> {
         });
         parts.push(format!("{topic} ({})\n{}", row.heading, cells.collect::<String>()));
     }
-    match guides.get(topic.trim_end_matches(".md")) {
-        Some(guide) if parts.is_empty() => Ok(guide.clone()),
-        Some(_) => Ok(format!("{}\nThe guide: dagmar help {topic}.md\n", parts.join("\n"))),
-        None if parts.is_empty() => guides::sections_about(&guides, topic),
-        None => Ok(parts.join("\n")),
-    }
+    parts
 }
 
 /// Prints the output of `dagmar` without arguments.
@@ -86,9 +110,10 @@ pub fn print_intro() -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
     print_lines([
         &*format!("dagmar {version}: runs pipelines, and records exactly what it ran"),
-        "  run a pipeline here, without a server    dagmar run pipeline.yaml",
-        "  see what ran here                        dagmar ls",
-        "everything else: dagmar --help",
+        "  create an example pipeline    dagmar init",
+        "  run it                        dagmar run",
+        "  list runs                     dagmar ls",
+        "  all commands                  dagmar --help",
     ])?;
     Ok(Exit::Success)
 }

@@ -54,7 +54,7 @@ pub fn json(group: &v1::QueuedSteps) -> Json {
             "too_small": group.undersized_worker_count,
             "without_labels": group.unlabeled_worker_count,
             "draining": group.draining_worker_count,
-            "away": group.disconnected_worker_count,
+            "disconnected": group.disconnected_worker_count,
             "unhealthy": group.unhealthy_worker_count,
         },
     })

@@ -74,7 +74,7 @@ fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {
 pub fn status_label(worker: &v1::WorkerSummary) -> &'static str {
     match worker.status() {
         v1::WorkerStatus::Lost => "lost",
-        v1::WorkerStatus::Disconnected => "away",
+        v1::WorkerStatus::Disconnected => "disconnected",
         v1::WorkerStatus::Unhealthy => "unhealthy",
         v1::WorkerStatus::Ready | v1::WorkerStatus::Unspecified => "ready",
     }

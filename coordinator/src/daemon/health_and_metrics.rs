@@ -155,7 +155,7 @@ fn record_totals(totals: &StateTotals) {
     gauge!("dagmar_steps", "state" => "leased").set(totals.leased as f64);
     gauge!("dagmar_workers", "state" => "connected").set(totals.workers_ready as f64);
     let disconnected = totals.workers - totals.workers_ready;
-    gauge!("dagmar_workers", "state" => "away").set(disconnected as f64);
+    gauge!("dagmar_workers", "state" => "disconnected").set(disconnected as f64);
     gauge!("dagmar_cpus").set(totals.cpu_millis as f64 / 1_000.0);
     gauge!("dagmar_cpus_used").set(totals.cpu_millis_used as f64 / 1_000.0);
 }

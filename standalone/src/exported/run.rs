@@ -82,7 +82,7 @@ impl ExportedRun {
     ) -> Result<Self, Error> {
         let Invocation { run, step, masked_variables, start_time, .. } = invocation;
         let mut graph = graph::decode(&invocation.graph)
-            .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
+            .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
             return Err(no_such_step(path));
         }

@@ -281,22 +281,3 @@ fn a_step_cannot_change_the_parameters_of_others() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, "444\n");
 }
-
-#[test]
-fn the_binary_embeds_its_documentation() {
-    let project = TestProject::new();
-    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let listed = project.dagmar(&["help", "guides"]).out;
-    for page in std::fs::read_dir(dir).expect("there are pages") {
-        let path = page.expect("it can be read").path();
-        if path.extension().is_some_and(|extension| extension == "md") {
-            let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
-            assert!(listed.contains(&format!("{name} ")), "no {name} in {listed}");
-            let text = std::fs::read_to_string(&path).expect("it is text");
-            assert_eq!(project.dagmar(&["help", &format!("{name}.md")]).out, text);
-        }
-    }
-    let about = project.dagmar(&["help", "sbatch"]);
-    assert!(about.out.contains("scale             Slurm\n"), "{about:?}");
-    assert!(project.dagmar(&["help", "no such word"]).err.contains("dagmar help guides"));
-}

@@ -267,7 +267,7 @@ fn deliveries_and_retries_use_the_current_rules() {
     let database = "run_log_store: {type: database, url: 'sqlite:runs.db'}";
     let services = format!("{database}\nnotifier: {{type: webhook, url: '{url}/run'}}");
     assert_eq!(submit(&cluster, "r", &services).code, Some(0));
-    server.wait_for(&["POST /run", "run.asks"]);
+    server.wait_for(&["POST /run", "approval.requested"]);
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("coordinator.toml", &notify);
     cluster.start_coordinator();

@@ -71,7 +71,7 @@ fn a_webhook_is_notified_of_a_pending_approval() {
     let mut cluster = Cluster::with_settings(project, settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let body = bodies.recv().expect("a notification arrives");
-    assert_eq!((&body["event"], &body["step"]), (&"run.asks".into(), &"sure".into()));
+    assert_eq!((&body["event"], &body["step"]), (&"approval.requested".into(), &"sure".into()));
     assert_eq!(body["text"], "r is waiting for approval: Ship it? (dagmar approve r/sure)");
     // A restarted coordinator does not send the notification again.
     wait_until("the log has the note", || {

@@ -14,7 +14,7 @@ steps:
 
 /// The queries in docs/configuration.md and their results, with `|` between the values of a row.
 pub const QUERIES: [(&str, &str); 6] = [
-    ("SELECT run, pipeline, status, ended >= began FROM runs", "r|pipeline.yaml|FAIL|1"),
+    ("SELECT run, pipeline, status, ended >= started FROM runs", "r|pipeline.yaml|FAIL|1"),
     ("SELECT step, attempts FROM steps WHERE status = 'FAIL'", "last|2"),
     ("SELECT attempt, reason FROM attempts WHERE step = 'last' ORDER BY 1", "1|exit 3\n2|exit 3"),
     (

@@ -407,7 +407,7 @@ mod tests {
         assert_rejected(b"  =1\n", OutputLocation::Line(1), "missing name");
         assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "invalid UTF-8");
         let invalid =
-            |name: &str| format!("invalid parameter must `{name}`: {}", parameter::NAME_RULE);
+            |name: &str| format!("invalid parameter name `{name}`: {}", parameter::NAME_RULE);
         assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &invalid("a\\u{7}b"));
         assert_rejected(b"a b=1\n", OutputLocation::Line(1), &invalid("a b"));
         assert_rejected(b"ok=1\r\na\0=1\r\n", OutputLocation::Line(2), &invalid("a\\u{0}"));

@@ -72,7 +72,7 @@ pub fn approval_message(run: &RunId, path: &str, prompt: &str) -> Json {
         prompt => format!("{run} is waiting for approval: {prompt} ({command})"),
     };
     json!({
-        "event": "run.asks",
+        "event": "approval.requested",
         "text": text,
         "run": { "run_id": run.as_str() },
         "step": path,
