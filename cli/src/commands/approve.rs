@@ -13,7 +13,7 @@ pub struct ApproveArguments {
     /// Step to approve, such as etl-42/deploy. RUN is enough if only one step is awaiting approval
     #[arg(value_name = "RUN/STEP", add = crate::completion::runs())]
     pub step: String,
-    /// Refuse the approval, which fails the step
+    /// Reject the approval, which fails the step
     #[arg(long)]
     pub reject: bool,
     /// Comment to record in the run log with your user name

@@ -104,7 +104,7 @@ pub enum Command {
     Resume(resume::ResumeArguments),
     /// Retry a failed run with your fixes, reusing results that are still valid
     Retry(retry::RetryArguments),
-    /// Approve or refuse a step that is awaiting approval
+    /// Approve or reject a step that is awaiting approval
     Approve(approve::ApproveArguments),
 
     /// List runs, newest first

@@ -18,7 +18,7 @@ pub struct ApprovalDecision {
 impl fmt::Display for ApprovalDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ApprovalDecision { is_approved, user, comment, decided_at } = self;
-        let verb = if *is_approved { "approved" } else { "refused" };
+        let verb = if *is_approved { "approved" } else { "rejected" };
         let colon = if comment.is_empty() { "" } else { ": " };
         write!(f, "{verb} by {user}{colon}{comment} ({})", decided_at.rfc3339())
     }

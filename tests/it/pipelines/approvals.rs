@@ -57,7 +57,7 @@ fn a_refused_step_fails() {
     assert_eq!(refused.out, "refused r/sure\n", "{refused:?}");
     assert_eq!(run.wait().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
-    assert!(project.dagmar(&["show", "r"]).out.contains("refused by "));
+    assert!(project.dagmar(&["show", "r"]).out.contains("rejected by "));
     let timeline = project.dagmar(&["graph", "--timeline", "r"]).out;
     assert!(timeline.contains("class=\"bar failed\""), "{timeline}");
 }
