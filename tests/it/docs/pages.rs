@@ -2,17 +2,10 @@
 //! describes the comments that change how a block is tested.
 
 use crate::support::docs::{
-    Block, Terminal, TestedBy, blocks, match_lines, matches_pattern, normalize_line,
-    normalize_word, pages, run_in_parallel,
+    Block, Terminal, blocks, match_lines, matches_pattern, normalize_line, normalize_word, pages,
+    run_in_parallel,
 };
-use crate::support::project::TestProject;
 use crate::support::repository;
-
-/// Languages of diagrams and of text that is not code.
-const PROSE: [&str; 2] = ["text", "mermaid"];
-
-/// The first keys of YAML files for Prometheus and Ansible.
-const FOREIGN_KEYS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
 
 /// The pages whose path contains `DAGMAR_PAGE`; by default all.
 fn selected_pages() -> Vec<&'static str> {
@@ -24,48 +17,9 @@ fn selected_pages() -> Vec<&'static str> {
 
 #[test]
 fn every_page_works_as_written() {
-    run_in_parallel(&selected_pages(), |page| run_page(page, repository::text(page)));
-}
-
-fn run_page(page: &str, text: &str) {
-    let terminal = Terminal::new();
-    for block in blocks(page, text) {
-        if block.language == "yaml" && !matches!(block.tested_by, TestedBy::Nothing) {
-            lint(&block);
-        }
-        if !matches!(block.tested_by, TestedBy::Page) {
-            continue;
-        }
-        match (&block.file_name, &*block.language) {
-            (Some(name), _) => terminal.save(name, &block.text),
-            (None, "console") => terminal.run_transcript(&block.location, &block.text),
-            (None, "sh") => terminal.run_script(&block.location, &block.text),
-            (None, "python") => {
-                terminal.save("example.py", &block.text);
-                terminal.run_script(&block.location, "python example.py");
-            }
-            (None, language) => assert!(
-                language == "yaml" || PROSE.contains(&language),
-                "{}: no test runs this block; see CONTRIBUTING.md",
-                block.location
-            ),
-        }
-    }
-}
-
-/// Pipelines and configuration files must have no errors and no warnings.
-fn lint(block: &Block) {
-    let has_key = |key: &&str| block.text.lines().any(|line| line.starts_with(key));
-    if ["steps:", "dag:", "start_at:"].iter().any(has_key) {
-        let diagnostics = dagmar_compiler::lint(&block.location, &block.text);
-        assert!(diagnostics.iter().next().is_none(), "{}", diagnostics.render(false));
-    } else if !FOREIGN_KEYS.iter().any(has_key) {
-        let project = TestProject::new();
-        project.write("config.yaml", &block.text);
-        let output = project.dagmar(&["lint", "-c", "config.yaml"]);
-        let is_clean = output.code == Some(0) && !output.err.contains("warning");
-        assert!(is_clean, "{}: {output:?}", block.location);
-    }
+    run_in_parallel(&selected_pages(), |page| {
+        Terminal::new().run_page(page, repository::text(page));
+    });
 }
 
 #[test]
@@ -109,11 +63,11 @@ false
 $ echo $GREETING $(cat name.txt)
 Hello Ada
 ```";
-    run_page("good.md", page);
+    Terminal::new().run_page("good.md", page);
     let mistakes =
         ["console\n$ echo a\nb", "console\n$ false", "sh\nfalse", "yaml\nsteps: 1", "toml\na = 1"];
     for block in mistakes {
-        let run = || run_page("bad.md", &format!("```{block}\n```"));
+        let run = || Terminal::new().run_page("bad.md", &format!("```{block}\n```"));
         assert!(std::panic::catch_unwind(run).is_err(), "{block}");
     }
 }

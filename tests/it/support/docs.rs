@@ -5,9 +5,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::panic::RefUnwindSafe;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 use crate::support::repository;
+
+/// Languages of diagrams and of text that is not code.
+const PROSE: [&str; 2] = ["text", "mermaid"];
+
+/// The first keys of YAML files for Prometheus and Ansible.
+const FOREIGN_KEYS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
+
+/// The timeout of one command, which may have to install packages.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A fenced code block, or the script in a `<!-- setup` comment.
 pub struct Block {
@@ -131,7 +141,36 @@ impl Terminal {
         command.env("PATH", format!("{}:{path}", self.home.path("bin").display()));
         command.env("HOME", self.home.path("")).env("COLUMNS", "120").env_remove("DAGMAR_LOG");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        RunningCommand::start(command).wait()
+        RunningCommand::start(command).wait_with_timeout(COMMAND_TIMEOUT)
+    }
+
+    /// Runs a page from top to bottom, except for the blocks that are left to other tests.
+    pub fn run_page(&self, page: &str, text: &str) {
+        for block in blocks(page, text) {
+            if block.language == "yaml" && !matches!(block.tested_by, TestedBy::Nothing) {
+                lint(&block);
+            }
+            if matches!(block.tested_by, TestedBy::Page) {
+                self.run_block(&block);
+            }
+        }
+    }
+
+    pub fn run_block(&self, block: &Block) {
+        match (&block.file_name, &*block.language) {
+            (Some(name), _) => self.save(name, &block.text),
+            (None, "console") => self.run_transcript(&block.location, &block.text),
+            (None, "sh") => self.run_script(&block.location, &block.text),
+            (None, "python") => {
+                self.save("example.py", &block.text);
+                self.run_script(&block.location, "python example.py");
+            }
+            (None, language) => assert!(
+                language == "yaml" || PROSE.contains(&language),
+                "{}: no test runs this block; see CONTRIBUTING.md",
+                block.location
+            ),
+        }
     }
 
     pub fn run_script(&self, location: &str, script: &str) {
@@ -148,6 +187,21 @@ impl Terminal {
             let shows_failure = expected.contains("error") || expected.contains('✗');
             assert!(output.code == Some(0) || shows_failure, "{location}: {command}: {output:?}");
         }
+    }
+}
+
+/// Pipelines and configuration files must have no errors and no warnings.
+fn lint(block: &Block) {
+    let has_key = |key: &&str| block.text.lines().any(|line| line.starts_with(key));
+    if ["steps:", "dag:", "start_at:"].iter().any(has_key) {
+        let diagnostics = dagmar_compiler::lint(&block.location, &block.text);
+        assert!(diagnostics.iter().next().is_none(), "{}", diagnostics.render(false));
+    } else if !FOREIGN_KEYS.iter().any(has_key) {
+        let project = TestProject::new();
+        project.write("config.yaml", &block.text);
+        let output = project.dagmar(&["lint", "-c", "config.yaml"]);
+        let is_clean = output.code == Some(0) && !output.err.contains("warning");
+        assert!(is_clean, "{}: {output:?}", block.location);
     }
 }
 

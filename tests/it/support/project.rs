@@ -210,8 +210,13 @@ impl RunningCommand {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
-    pub fn wait(mut self) -> CommandOutput {
-        let status = wait_until("the process ends", || self.child.try_wait().expect("it is ours"));
+    pub fn wait(self) -> CommandOutput {
+        self.wait_with_timeout(TIMEOUT)
+    }
+
+    pub fn wait_with_timeout(mut self, timeout: Duration) -> CommandOutput {
+        let exit_status = || self.child.try_wait().expect("it is ours");
+        let status = poll_until("the process ends", timeout, exit_status);
         let text = |reader: Option<JoinHandle<String>>| {
             reader.map_or_else(String::new, |reader| reader.join().expect("a reader reads"))
         };
@@ -229,13 +234,18 @@ pub fn signal(pid: u32, kind: Signal) {
 
 /// Calls `poll` until it returns a value.
 #[track_caller]
-pub fn wait_until<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn wait_until<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
+    poll_until(condition, TIMEOUT, poll)
+}
+
+#[track_caller]
+fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();
     loop {
         if let Some(value) = poll() {
             return value;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {condition}");
+        assert!(started_at.elapsed() < timeout, "timed out waiting until {condition}");
         sleep(POLL_INTERVAL);
     }
 }
