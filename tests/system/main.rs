@@ -13,6 +13,7 @@ mod argo;
 mod aws_secrets;
 mod containers;
 mod docs;
+mod examples;
 mod fsync;
 mod full_disks;
 mod git;

@@ -24,7 +24,7 @@ fn every_example_succeeds() {
         ("generated-steps.yaml", "letters.dag.team 3", "letter 3\n"),
     ];
     let entries = std::fs::read_dir(example("")).expect("there are examples").flatten();
-    let count = entries.filter(|entry| entry.path().is_file()).count();
+    let count = entries.filter(|it| it.file_name().to_string_lossy().ends_with(".yaml")).count();
     assert_eq!(count, examples.len(), "each example has its row here");
     let project = TestProject::new();
     for (number, (file, step, expected)) in examples.into_iter().enumerate() {

@@ -1,0 +1,48 @@
+name: inference
+description: Classifies rows in shards with an ONNX model.
+python: {requirements: requirements.txt}
+env: {ORT_DISABLE_TELEMETRY: 1}
+
+parameters:
+  model: {type: text, default: "", description: "An ONNX file. If empty, a model is generated."}
+  rows: {type: integer, default: 10000, description: The number of rows to classify.}
+  shard_size: {type: integer, default: 1250, description: The number of rows in a shard.}
+
+steps:
+  model:
+    command_type: python
+    command: steps.prepare_model
+    catalog: {put: [out/model.onnx]}
+
+  split:
+    command_type: python
+    command: steps.split
+    returns: [shards]
+
+  each:
+    needs: [model, split]
+    type: map
+    iterate_on: shards
+    iterate_as: shard
+    max_parallel: 4
+    branch:
+      steps:
+        predict:
+          command_type: python
+          command: steps.predict
+          retry: {max_attempts: 3, backoff: 1s}
+          timeout: 10m
+          catalog: {get: [out/model.onnx]}
+          returns: [parts]
+
+  merge:
+    needs: [each]
+    command_type: python
+    command: steps.merge
+    catalog: {get: [out/parts], put: [out/predictions.csv]}
+
+  check:
+    needs: [merge]
+    command_type: python
+    command: steps.check
+    catalog: {get: [out/predictions.csv]}
