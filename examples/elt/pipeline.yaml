@@ -10,11 +10,13 @@ parameters:
 steps:
   # Later steps get a fixed date, so a run that passes midnight still loads one day.
   resolve:
+    description: Choose the day to load.
     command_type: python
     command: steps.resolve
     returns: [day]
 
   extract:
+    description: Download the day's orders.
     needs: [resolve]
     command_type: python
     command: steps.extract
@@ -25,6 +27,7 @@ steps:
   # DuckDB allows one writing process. The mutex makes concurrent runs take turns, and the retries
   # wait for other programs that have the file open.
   load:
+    description: Replace the day's partition of the raw table.
     needs: [extract]
     command_type: python
     command: steps.load
@@ -34,6 +37,7 @@ steps:
     catalog: {get: [out/orders.csv]}
 
   check:
+    description: Check the quality of the raw data.
     needs: [load]
     command_type: python
     command: steps.check
@@ -41,6 +45,7 @@ steps:
     reads: [sql/check.sql]
 
   transform:
+    description: Update the reporting tables.
     needs: [check]
     command_type: python
     command: steps.transform
@@ -50,6 +55,7 @@ steps:
     catalog: {put: [out/daily_revenue.csv]}
 
   alert:
+    description: Report the failed steps.
     when: failure()
     command_type: python
     command: steps.alert

@@ -10,11 +10,13 @@ parameters:
 
 steps:
   model:
+    description: Validate and store the model.
     command_type: python
     command: steps.prepare_model
     catalog: {put: [out/model.onnx]}
 
   split:
+    description: Divide the rows into shards.
     command_type: python
     command: steps.split
     returns: [shards]
@@ -28,6 +30,7 @@ steps:
     branch:
       steps:
         predict:
+          description: Classify one shard.
           command_type: python
           command: steps.predict
           retry: {max_attempts: 3, backoff: 1s}
@@ -36,12 +39,14 @@ steps:
           returns: [parts]
 
   merge:
+    description: Join the predictions of all shards.
     needs: [each]
     command_type: python
     command: steps.merge
     catalog: {get: [out/parts], put: [out/predictions.csv]}
 
   check:
+    description: Verify that every row has one prediction.
     needs: [merge]
     command_type: python
     command: steps.check

@@ -6,24 +6,28 @@ from dagmar import Catalog, Map, Pipeline, PythonTask, metric
 prepare = PythonTask(
     "prepare",
     "steps.prepare",
+    description="Split the data and expand the grid.",
     returns=["candidates"],
     catalog=Catalog(put=["out/train.npz", "out/test.npz"]),
 )
 fit = PythonTask(
     "fit",
     "steps.fit",
+    description="Cross-validate one candidate.",
     returns=[metric("cv_accuracy"), "cv_std"],
     catalog=Catalog(get=["out/train.npz"]),
 )
 refit = PythonTask(
     "refit",
     "steps.refit",
+    description="Train and test the best candidate.",
     returns=["best", metric("test_accuracy")],
     catalog=Catalog(get=["out/train.npz", "out/test.npz"], put=["out/model.joblib"]),
 )
 report = PythonTask(
     "report",
     "steps.report",
+    description="Rank the candidates in a table and a chart.",
     catalog=Catalog(put=["out/report.md", "out/chart.png"]),
 )
 
