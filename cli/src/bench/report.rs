@@ -136,7 +136,7 @@ impl BenchReport {
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
-        if let Some(beside) = &self.concurrent {
+        if let Some(concurrent) = &self.concurrent {
             let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = concurrent;
             line("second run", format!("submitted and finished in {took_s:.3} s"));
             line(
