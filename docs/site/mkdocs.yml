@@ -40,7 +40,7 @@ nav:
       - What is promised: docs/contract.md
       - Faults that are tried: docs/faults.md
       - Leases: docs/leases.md
-      - Performance: docs/performance.md
+      - Benchmarks: docs/concepts/benchmarks.md
       - Architecture: ARCHITECTURE.md
       - Decisions: docs/decisions/index.md
       - Contributing: CONTRIBUTING.md

@@ -6,7 +6,6 @@
 Python with pandas runs the functions; name it with DAGMAR_PYTHON.
 """
 
-import glob
 import os
 import resource
 import subprocess
@@ -45,49 +44,6 @@ for one in loops:
     os.waitpid(one, 0)
 print(time.time() - begun)
 """
-
-
-PROGRAM = """
-import os, sys, time
-from dagmar import Loop, Map, Pipeline, PythonTask, Stub
-
-def nothing(): pass
-
-def forks():
-    # A warm step is a copy of the parent, with the same modules.
-    if "dagmar._forkserver.server" not in sys.modules:
-        return False, 0
-    begun = time.time()
-    for _ in range(1000):
-        os.waitpid(os.fork() or os._exit(0), 0)
-    return True, time.time() - begun
-
-def several(**options):
-    first = Stub("first")
-    steps = [PythonTask(f"s{number}", nothing) for number in range(1000)]
-    first >> steps
-    return Pipeline([first, *steps], **options)
-
-def mapped():
-    each = Map("each", nothing, iterate_on="xs", iterate_as="x")
-    return Pipeline([each], parameters={"xs": list(range(1000))})
-
-AT_IMPORT
-if __name__ == "__main__":
-    begun = time.time()
-    PIPELINE.run()
-    took = time.time() - begun
-    bare = PythonTask("forks", forks, returns=["is_warm", "seconds"])
-    print(took, Pipeline([Loop("until", bare, 1000, break_on="is_warm")]).run()["seconds"])
-"""
-
-#: The line that each import of the program runs, and the pipeline.
-PROGRAMS = {
-    "1,000 steps": ("", "several()"),
-    "a map of 1,000": ("", "mapped()"),
-    "1,000 steps, built at import": ("built = several()", "built"),
-    "the same, imported ahead": ("built = several(warm=['program'])", "built"),
-}
 
 
 def measure(argv, **options):
@@ -131,46 +87,6 @@ def warm():
             f"{kind} fork {fork:.2f} ms, beyond it {step - fork:.2f};"
             f" loop {10_000 / loop:.0f}/s, the map {loop / elapsed:.2f} x"
         )
-
-
-def program():
-    """A thousand functions from a Python program, beside a thousand bare forks of their parent."""
-    package = os.path.join(os.path.dirname(__file__), "../../sdk/python/src")
-    environment = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
-    for name in PROGRAMS:
-        rounds(name, "here", environment)
-    environment["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), environment["PATH"]])
-    dev = lambda word: measure([DAGMAR, "dev", word], env=environment, stderr=subprocess.DEVNULL)[2]
-    dev("--detach")
-    try:
-        cluster = dict(word.split("=") for word in dev("env").split() if "=" in word)
-        for name in list(PROGRAMS)[:2]:
-            rounds(name, "on `dagmar dev`", {**environment, **cluster})
-        for number in range(200):
-            with open(f"module{number}.py", "w") as file:
-                file.write("pass\n" * 800)
-        rounds("1,000 steps", "on `dagmar dev` with 200 files", {**environment, **cluster})
-    finally:
-        dev("stop")
-        for file in glob.glob("module*.py"):
-            os.remove(file)
-
-
-def rounds(name, location, variables):
-    """Runs one of the programs five times, and prints the median and the range."""
-    at_import, pipeline = PROGRAMS[name]
-    with open("program.py", "w") as file:
-        file.write(PROGRAM.replace("AT_IMPORT", at_import).replace("PIPELINE", pipeline))
-    times = []
-    for _ in range(5):
-        _, _, output = measure([PYTHON, "program.py"], env=variables, stderr=subprocess.DEVNULL)
-        elapsed, bare = map(float, output.split())
-        times.append((elapsed - bare, elapsed, bare))
-    best, _, (overhead, elapsed, bare), _, worst = sorted(times)
-    print(
-        f"{name}, {location}: {elapsed:.2f} s; forks of the parent {bare:.2f},"
-        f" beyond {overhead:.2f} ({best[0]:.2f} to {worst[0]:.2f})"
-    )
 
 
 def cold():
@@ -242,7 +158,7 @@ def when():
 
 def main():
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""
-    benchmarks = [warm, program, cold, lint, chain, stubs, when]
+    benchmarks = [warm, cold, lint, chain, stubs, when]
     chosen = [one for one in benchmarks if not sys.argv[2:] or one.__name__ in sys.argv[2:]]
     with tempfile.TemporaryDirectory() as workdir:
         os.chdir(workdir)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Benchmarks of retries, the cache, containers and large files.
+"""Benchmarks of retries, containers, large files and checkpoints.
 
     python3 tests/bench/retries_and_files.py DAGMAR [BENCHMARK…]
 
@@ -124,18 +124,6 @@ def retry():
         dev("stop")
 
 
-def cached():
-    """A second run of 1,000 steps, all of which take their results from the first."""
-    steps = "".join(f"  s{number}: {{cache: true, command: 'true'}}\n" for number in range(1_000))
-    text = f"steps:\n{steps}"
-    first, result = run("run", "-q", text=text)
-    assert result.returncode == 0, result.stderr
-    repeated = [run("run", "-q")[0] for _ in range(5)]
-    reused = [run("run", "-q", "--use-cached", "@latest")[0] for _ in range(5)]
-    print(f"1,000 steps {first:.2f} s; all cached {statistics.median(repeated):.2f} s;"
-          f" with --use-cached {statistics.median(reused):.2f} s")
-
-
 def container():
     """A step in a container, beyond `docker run` of the same image."""
     workdir = os.getcwd()
@@ -250,7 +238,7 @@ def checkpoints():
         dev("stop")
 
 
-BENCHMARKS = {one.__name__: one for one in (retry, cached, container, file, checkpoints)}
+BENCHMARKS = {one.__name__: one for one in (retry, container, file, checkpoints)}
 
 for benchmark in sys.argv[2:] or BENCHMARKS:
     with tempfile.TemporaryDirectory() as directory:

@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""Benchmarks Dagmar against other engines. See README.md in this directory."""
+
+import argparse
+import datetime
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import machine
+import report
+from engines import ENGINES, NUMPY
+from install import PEERS_HOME, REPOSITORY, install_dagmar, install_packages
+from results import Results, Row, Status
+from runner import Runner, Settings
+from workloads import WORKLOADS, Case
+
+SCRIPT = Path(__file__).resolve()
+PUBLISHED_RESULTS = SCRIPT.with_name("results.json")
+DEFAULT_TIMEOUT_S = 60
+
+
+def run(options: argparse.Namespace) -> int:
+    engines = [name for name in ENGINES if not options.only or name in options.only]
+    commit = options.commit or current_commit()
+    versions = install(engines, options.dagmar)
+    description = machine.describe(PEERS_HOME)
+    start = time.monotonic()
+    rows = measure(engines, options)
+    results = Results(
+        date=datetime.date.today().isoformat(),
+        commit=commit,
+        command=portable_command(options),
+        machine=description,
+        versions=versions,
+        duration_s=round(time.monotonic() - start),
+        rows=rows,
+    )
+    if options.output:
+        results.save(options.output)
+    print(report.terminal_table(results))
+    failures = sum(row.status not in (Status.OK, Status.REFUSED) for row in rows)
+    if failures:
+        print(f"error: {failures} of {len(rows)} measurements failed", file=sys.stderr)
+    return 1 if failures else 0
+
+
+def install(engines: list[str], dagmar: Path) -> dict[str, str]:
+    """Installs the engines, and returns the versions of their packages."""
+    pins = []
+    for engine in (ENGINES[name] for name in engines):
+        install_packages(engine)
+        pins += [*engine.pip_packages, *engine.conda_packages]
+    versions = dict(pin.split("==") for pin in [*pins, NUMPY])
+    if any(ENGINES[name].program == "dagmar" for name in engines):
+        return {"dagmar": install_dagmar(dagmar), **versions}
+    return versions
+
+
+def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:
+    machine.isolate()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    directory = Path(tempfile.mkdtemp(prefix="", dir=PEERS_HOME))
+    settings = Settings(directory, options.scale, options.timeout, machine.cpu_clock())
+    rows = []
+    try:
+        for name in engines:
+            cases = [case for case in ENGINES[name].cases if is_selected(case, options)]
+            for row in Runner(name, settings).run(cases):
+                outcome = f"{row.wall_s:.2f} s" if row.status == Status.OK else row.status
+                print(f"{name} {row.workload} {row.variant}".strip(), outcome, file=sys.stderr)
+                rows.append(row)
+    finally:
+        machine.kill_descendants()
+        if options.keep:
+            print(f"projects and logs: {directory}", file=sys.stderr)
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+    return rows
+
+
+def is_selected(case: Case, options: argparse.Namespace) -> bool:
+    if case.variant and not options.variants:
+        return False
+    return not options.workloads or case.workload in options.workloads
+
+
+def current_commit() -> str:
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    return result.stdout.strip() or "unknown"
+
+
+def portable_command(options: argparse.Namespace) -> str:
+    """Returns the command with the options that affect results, and without local paths."""
+    words = [str(SCRIPT.relative_to(REPOSITORY)), "run", *options.workloads]
+    words += [f"--only {name}" for name in options.only]
+    if options.variants:
+        words.append("--variants")
+    if options.scale != 1:
+        words.append(f"--scale {options.scale:g}")
+    if options.timeout != DEFAULT_TIMEOUT_S:
+        words.append(f"--timeout {options.timeout:g}")
+    return " ".join(words)
+
+
+def render(options: argparse.Namespace) -> int:
+    report.update_documents(Results.load(options.results))
+    return 0
+
+
+def workload_name(text: str) -> str:
+    if text not in WORKLOADS:
+        raise argparse.ArgumentTypeError(f"unknown workload {text}")
+    return text
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    commands = parser.add_subparsers(required=True)
+
+    command = commands.add_parser("run", help="install the engines and measure them")
+    command.set_defaults(handler=run)
+    add = command.add_argument
+    add("workloads", nargs="*", type=workload_name, metavar="WORKLOAD", help=", ".join(WORKLOADS))
+    add(
+        "--only",
+        action="append",
+        default=[],
+        choices=ENGINES,
+        metavar="ENGINE",
+        help=f"measure only this engine (repeatable): {', '.join(ENGINES)}",
+    )
+    add(
+        "--dagmar",
+        type=Path,
+        default=REPOSITORY / "target/release/dagmar",
+        metavar="BINARY",
+        help="the binary to measure (default: target/release/dagmar)",
+    )
+    add("--commit", help="the commit that the binary was built from (default: the current one)")
+    add("--variants", action="store_true", help="also measure alternative implementations")
+    add("--scale", type=float, default=1, help="multiply all sizes; 0.02 is a smoke test")
+    add("--timeout", type=float, default=DEFAULT_TIMEOUT_S, help="seconds for one measurement")
+    add("--output", type=Path, metavar="FILE", help="write the results as JSON")
+    add("--keep", action="store_true", help="keep the project directories and logs")
+
+    command = commands.add_parser("report", help="update the tables in the docs and the README")
+    command.set_defaults(handler=render)
+    command.add_argument("results", nargs="?", type=Path, default=PUBLISHED_RESULTS)
+    return parser.parse_args()
+
+
+def main() -> int:
+    options = parse_arguments()
+    try:
+        return options.handler(options)
+    except (OSError, subprocess.CalledProcessError, report.ReportError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,96 @@
+"""Connects an engine's program to the runner.
+
+The runner starts `python main.py CASE SIZE CONSTANT`, and reads the events `ready` and `done` from
+stdout. CONSTANT is what the last step of `edit` must return.
+"""
+
+import json
+import os
+import sys
+import time
+
+CLIENTS = 8
+
+_started_at = time.monotonic()
+_cases = {}
+
+
+def case(*names):
+    """Registers a function that takes a size and returns a result, or a result and metrics."""
+
+    def register(function):
+        _cases.update(dict.fromkeys(names, function))
+        return function
+
+    return register
+
+
+def main():
+    """Runs the requested case. Call it once the engine is ready."""
+    _measure(_cases[sys.argv[1]])
+
+
+def main_for_command(*command):
+    """Replaces `main` for an engine that is a command, whose startup counts as work.
+
+    The command reads CASE and SIZE from its environment, and writes `result.json`.
+    """
+    import subprocess
+
+    name = sys.argv[1]
+
+    def run(n):
+        subprocess.run(command, env={**os.environ, "CASE": name, "SIZE": str(n)}, check=True)
+        with open("result.json") as file:
+            result = json.load(file)
+        if name == "edit":
+            return edit_result(*result)
+        return model_result(result) if name.startswith("model") else result
+
+    _measure(run)
+
+
+def model_result(predictions):
+    loads = len({model_id for _, model_id in predictions})
+    return sum(y for y, _ in predictions), {"loads": loads}
+
+
+def edit_result(stamps, constant):
+    return len(stamps) + constant, {"ran": sum(stamp > _started_at for stamp in stamps)}
+
+
+def measure_runs(run, n):
+    """Calls `run` n times in sequence for latency, then n times concurrently for throughput."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    run(0)
+    _emit("ready")  # Restarts the clock after the warm-up.
+
+    total = 0
+    latencies_ms = []
+    for x in range(n):
+        start = time.monotonic()
+        total += run(x)
+        latencies_ms.append(1000 * (time.monotonic() - start))
+    latencies_ms.sort()
+
+    start = time.monotonic()
+    with ThreadPoolExecutor(CLIENTS) as clients:
+        total += sum(clients.map(run, range(n)))
+    return total, {
+        "runs_per_s": round(n / (time.monotonic() - start), 1),
+        "p50_ms": round(latencies_ms[n // 2], 1),
+        "p99_ms": round(latencies_ms[(n * 99 - 1) // 100], 1),
+    }
+
+
+def _measure(function):
+    _emit("ready")
+    result = function(int(sys.argv[2]))
+    value, metrics = result if isinstance(result, tuple) else (result, {})
+    _emit("done", value=value, metrics=metrics)
+
+
+def _emit(event, **fields):
+    # The newline ends any unfinished line of the engine's output.
+    print("\n@@" + json.dumps({"event": event, "time": time.monotonic(), **fields}), flush=True)

@@ -1,0 +1,104 @@
+"""The functions that every engine runs as steps."""
+
+# `threading` would add its import time to every step that is a new process.
+import _thread
+import os
+import time
+import zlib
+
+FLOATS_PER_MB = 125_000
+FILE_BYTES = 10_000
+
+
+def add(x):
+    return x + 1
+
+
+def total(ys):
+    return sum(ys)
+
+
+def burn(seconds):
+    """Uses a CPU without holding the GIL, as native code does."""
+    end = time.thread_time() + seconds
+    block = bytes(200_000)
+    while time.thread_time() < end:
+        zlib.crc32(block)
+
+
+class Model:
+    """Takes 1 s to load and 10 ms to apply. Its id reveals how often a model was loaded."""
+
+    def __init__(self):
+        burn(1)
+        self.id = os.urandom(4).hex()
+
+    def apply(self, x):
+        burn(0.01)
+        return [2 * x, self.id]
+
+
+_model = None
+_model_lock = _thread.allocate_lock()
+
+
+def predict(x):
+    """Applies the model, which each process loads on first use."""
+    global _model
+    with _model_lock:
+        if _model is None:
+            _model = Model()
+    return _model.apply(x)
+
+
+def predict_all(xs):
+    return [predict(x) for x in xs]
+
+
+def make_array(n):
+    """Returns an array of `n` MB."""
+    import numpy
+
+    return numpy.arange(n * FLOATS_PER_MB, dtype="float64")
+
+
+def sum_array(array):
+    return int(array.sum())
+
+
+def save_array(n):
+    import numpy
+
+    numpy.save("array.npy", make_array(n))
+
+
+def sum_saved_array():
+    import numpy
+
+    return sum_array(numpy.load("array.npy", mmap_mode="r"))
+
+
+def write_files(n):
+    """Writes `n` files that start with their own number, and returns the numbers."""
+    os.makedirs("data", exist_ok=True)
+    for x in range(n):
+        with open(f"data/{x}", "wb") as file:
+            file.write(b"%10d" % x + os.urandom(FILE_BYTES - 10))
+    return list(range(n))
+
+
+def read_file(x):
+    with open(f"data/{x}", "rb") as file:
+        content = file.read()
+    assert len(content) == FILE_BYTES
+    return int(content[:10])
+
+
+def read_files(xs):
+    return sum(map(read_file, xs))
+
+
+def stamp(stamps):
+    """Appends the current time, which reveals later whether the step ran or was a cache hit."""
+    burn(0.02)
+    return [*stamps, time.monotonic()]

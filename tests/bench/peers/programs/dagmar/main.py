@@ -1,0 +1,213 @@
+"""The workloads on Dagmar: on the cluster at DAGMAR_ADDR if it is set, otherwise locally."""
+
+import json
+import os
+import sys
+import threading
+
+from dagmar import Catalog, Map, Parallel, Pipeline, PythonTask, pickled
+
+import harness
+import work
+from harness import case
+
+CLUSTER = os.environ.get("DAGMAR_ADDR")
+# Provides modules that are installed on the workers instead of being sent with the project.
+INSTALLED = {"PYTHONPATH": os.path.expanduser("~/installed")}
+
+
+def run(steps, parameters, **options):
+    pipeline = Pipeline(steps, parameters=parameters, **options)
+    return pipeline.run(on=CLUSTER) if CLUSTER else pipeline.run(jobs=2)
+
+
+def map_step(function, **options):
+    item = PythonTask("item", function, returns=["ys"], **options)
+    return Map("each", item, iterate_on="xs", iterate_as="x")
+
+
+def total_step():
+    return PythonTask("total", work.total, returns=["sum"])
+
+
+def write_step(**options):
+    return PythonTask("write", work.write_files, returns=["xs"], **options)
+
+
+def read_step(**options):
+    return PythonTask("read", work.read_files, returns=["sum"], **options)
+
+
+def four_readers(function, **options):
+    readers = {f"b{i}": PythonTask("sum", function, returns=[f"y{i}"], **options) for i in range(4)}
+    return Parallel("readers", branches=readers)
+
+
+def sum_branches(result):
+    return sum(value for name, value in result.parameters.items() if name.startswith("y"))
+
+
+@case("hello", "chain")
+def chain(n):
+    return run([PythonTask(f"s{i}", work.add, returns=["x"]) for i in range(n)], {"x": 0})["x"]
+
+
+@case("fan")
+def fan(n):
+    return run([map_step(work.add), total_step()], {"xs": list(range(n))})["sum"]
+
+
+@case("model")
+def model(n):
+    return harness.model_result(run([map_step(work.predict)], {"xs": list(range(n))})["ys"])
+
+
+@case("model/warm")
+def model_warm(n):
+    """The model loads when its module is imported, and `warm` imports it before forking."""
+    module, options = ("installed_model", {"env": INSTALLED}) if CLUSTER else ("warm_model", {})
+    result = run([map_step(f"{module}:predict")], {"xs": list(range(n))}, warm=[module], **options)
+    return harness.model_result(result["ys"])
+
+
+@case("model/batch")
+def model_batch(n):
+    half = PythonTask("half", work.predict_all, returns=["ys"])
+    halves = [list(range(i, n, 2)) for i in range(2)]
+    result = run([Map("each", half, iterate_on="halves", iterate_as="xs")], {"halves": halves})
+    return harness.model_result([y for ys in result["ys"] for y in ys])
+
+
+@case("frame")
+def frame(n):
+    make = PythonTask("make", work.make_array, returns=[pickled("array")])
+    return sum_branches(run([make, four_readers(work.sum_array)], {"n": n}))
+
+
+@case("frame/npy")
+def frame_npy(n):
+    """Passes a file instead of a value. Local steps share a directory and need no catalog."""
+    put = {"catalog": Catalog(put=["array.npy"])} if CLUSTER else {}
+    get = {"catalog": Catalog(get=["array.npy"])} if CLUSTER else {}
+    steps = [PythonTask("make", work.save_array, **put), four_readers(work.sum_saved_array, **get)]
+    return sum_branches(run(steps, {"n": n}))
+
+
+@case("files", "files-many")
+def files(n):
+    steps = [write_step(catalog=Catalog(put=["data"])), read_step(catalog=Catalog(get=["data"]))]
+    return run(steps, {"n": n})["sum"]
+
+
+@case("files/shared", "files-many/shared")
+def files_shared(n):
+    """Leaves the files in the shared directory, as the other engines do."""
+    return run([write_step(), read_step()], {"n": n})["sum"]
+
+
+@case("files-many/tar")
+def files_tar(n):
+    put, get = Catalog(put=["data.tar"]), Catalog(get=["data.tar"])
+    write = PythonTask("write", "variants:write_tar", returns=["xs"], catalog=put)
+    read = PythonTask("read", "variants:read_tar", returns=["sum"], catalog=get)
+    return run([write, read], {"n": n})["sum"]
+
+
+@case("files-map")
+def files_map(n):
+    """`get` cannot name the file of one item, so every item gets all files."""
+    write = write_step(catalog=Catalog(put=["data"]))
+    read = map_step(work.read_file, catalog=Catalog(get=["data"]))
+    return run([write, read, total_step()], {"n": n})["sum"]
+
+
+@case("files-map/shared")
+def files_map_shared(n):
+    return run([write_step(), map_step(work.read_file), total_step()], {"n": n})["sum"]
+
+
+@case("files-map/unrolled")
+def files_map_unrolled(n):
+    """Declares one step per file, which requires knowing the names before the run."""
+
+    def read(x):
+        options = {"returns": [f"y{x}"], "env": {"FILE": x}, "catalog": Catalog(get=[f"data/{x}"])}
+        return PythonTask("read", "variants:read_named_file", **options)
+
+    readers = Parallel("each", branches={f"b{x}": read(x) for x in range(n)})
+    return sum_branches(run([write_step(catalog=Catalog(put=["data"])), readers], {"n": n}))
+
+
+def run_cached_chain(n, last_function, **options):
+    steps = [PythonTask(f"s{i}", work.stamp, returns=["stamps"], cache=True) for i in range(n - 1)]
+    last = PythonTask("last", last_function, returns=["stamps", "constant"], cache=True, **options)
+    result = run([*steps, last], {"stamps": []})
+    return harness.edit_result(result["stamps"], result["constant"])
+
+
+@case("edit")
+def edit(n):
+    return run_cached_chain(n, "last:last")
+
+
+@case("edit/env")
+def edit_env(n):
+    """Changes an option of the last step instead of a Python file."""
+    return run_cached_chain(n, "variants:last", env={"CONSTANT": sys.argv[3]})
+
+
+@case("runs")
+def runs(n):
+    """Submits runs of an installed function through the JSON API."""
+    import base64
+    import http.client
+
+    with open(os.environ["DAGMAR_TOKEN_FILE"]) as file:
+        token = file.read().strip()
+    headers = {"content-type": "application/json", "authorization": f"Bearer {token}"}
+    client = threading.local()
+
+    def call(method, **request):
+        if not hasattr(client, "connection"):
+            client.connection = http.client.HTTPConnection(CLUSTER)
+        path = f"/dagmar.v1.RunService/{method}"
+        client.connection.request("POST", path, json.dumps(request).encode(), headers)
+        response = client.connection.getresponse()
+        body = response.read()
+        if response.status != 200:
+            raise RuntimeError(f"{method} returned {response.status}: {body.decode()}")
+        return body
+
+    add = {
+        "command_type": "python",
+        "command": "installed_work.add",
+        "returns": ["y"],
+        "env": INSTALLED,
+    }
+    pipeline = json.dumps({"python": sys.executable, "parameters": {"x": 0}, "steps": {"add": add}})
+
+    def run_once(x):
+        submitted = call(
+            "SubmitRun",
+            requestId=base64.b64encode(os.urandom(16)).decode(),
+            pipeline=pipeline,
+            parameters=[{"name": "x", "json": str(x)}],
+        )
+        run_id = json.loads(submitted)["runId"]
+        call("WatchRun", runId=run_id)  # The stream ends when the run does.
+        record = json.loads(call("GetRun", runId=run_id).splitlines()[0])["record"]
+        return next(int(y["json"]) for y in record["finalParameters"] if y["name"] == "y")
+
+    return harness.measure_runs(run_once, n)
+
+
+@case("runs/sdk")
+def runs_sdk(n):
+    def run_once(x):
+        return run([PythonTask("add", work.add, returns=["y"])], {"x": x})["y"]
+
+    return harness.measure_runs(run_once, n)
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,55 @@
+"""The workloads on Ray Core."""
+
+import ray
+
+import harness
+import work
+from harness import case
+
+add = ray.remote(work.add)
+make_array = ray.remote(work.make_array)
+sum_array = ray.remote(work.sum_array)
+write_files = ray.remote(work.write_files)
+read_file = ray.remote(work.read_file)
+read_files = ray.remote(work.read_files)
+
+
+@case("hello", "chain")
+def chain(n):
+    x = 0
+    for _ in range(n):
+        x = add.remote(x)
+    return ray.get(x)
+
+
+@case("fan")
+def fan(n):
+    return sum(ray.get([add.remote(x) for x in range(n)]))
+
+
+@case("model")
+def model(n):
+    actors = [ray.remote(work.Model).remote() for _ in range(2)]
+    return harness.model_result(ray.get([actors[x % 2].apply.remote(x) for x in range(n)]))
+
+
+@case("frame")
+def frame(n):
+    array = make_array.remote(n)
+    return sum(ray.get([sum_array.remote(array) for _ in range(4)]))
+
+
+@case("files", "files-many")
+def files(n):
+    return ray.get(read_files.remote(write_files.remote(n)))
+
+
+@case("files-map")
+def files_map(n):
+    return sum(ray.get([read_file.remote(x) for x in ray.get(write_files.remote(n))]))
+
+
+if __name__ == "__main__":
+    ray.init(num_cpus=2, include_dashboard=False, object_store_memory=1 << 30)
+    ray.get([add.remote(0) for _ in range(2)])  # Waits for the workers to start.
+    harness.main()

@@ -1,0 +1,142 @@
+"""Renders results for the terminal, the documentation and the README."""
+
+import re
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+
+from engines import ENGINES
+from install import REPOSITORY
+from results import Results, Row, Status
+from workloads import WORKLOADS
+
+LEGEND = (
+    "Seconds unless noted; lower is better. `~` is extrapolated from a smaller size,"
+    " and `n/a` is not implemented for that engine."
+)
+
+
+class ReportError(Exception):
+    pass
+
+
+@dataclass(frozen=True)
+class Line:
+    """A line of a Markdown table."""
+
+    workload: str
+    label: str
+    # The metric to show instead of the time.
+    metric: str | None = None
+
+
+PAGE_LINES = [
+    Line("hello", "`hello`"),
+    Line("fan", "`fan`"),
+    Line("chain", "`chain`"),
+    Line("model", "`model`"),
+    Line("frame", "`frame`"),
+    Line("files", "`files`"),
+    Line("files-many", "`files-many`"),
+    Line("files-map", "`files-map`"),
+    Line("edit: nothing", "`edit`, no change"),
+    Line("edit: last step", "`edit`, last step"),
+    Line("runs", "`runs`, median ms", "p50_ms"),
+    Line("runs", "`runs` per second (higher is better)", "runs_per_s"),
+]
+
+README_LINES = [
+    Line("hello", "3 steps, cold start"),
+    Line("fan", "Map over 2,000 items"),
+    Line("runs", "One-step run on a server (ms)", "p50_ms"),
+    Line("model", "200 items that need a model"),
+    Line("files-map", "Map over 400 files"),
+    Line("files-many", "Pass on 20,000 files"),
+]
+
+
+def update_documents(results: Results) -> None:
+    page = REPOSITORY / "docs/concepts/benchmarks.md"
+    replace_block(page, "benchmark table", markdown_table(results, PAGE_LINES, list(ENGINES)))
+    replace_block(page, "benchmark setup", setup_list(results))
+    engines = [name for name in ENGINES if name != "floor"]
+    table = markdown_table(results, README_LINES, engines)
+    replace_block(REPOSITORY / "README.md", "benchmark table", table)
+
+
+def replace_block(path: Path, name: str, content: str) -> None:
+    start, end = f"<!-- {name}: start -->", f"<!-- {name}: end -->"
+    before, _, rest = path.read_text().partition(start)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise ReportError(f"{path}: expected the lines {start} and {end}")
+    path.write_text(f"{before}{start}\n{content}\n{end}{after}")
+
+
+def markdown_table(results: Results, lines: list[Line], engines: list[str]) -> str:
+    rows = [
+        ["Workload", *(ENGINES[engine].title for engine in engines)],
+        ["---", *("--:" for _ in engines)],
+        *([line.label, *(cell(results, line, engine) for engine in engines)] for line in lines),
+    ]
+    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND])
+
+
+def cell(results: Results, line: Line, engine: str) -> str:
+    row = results.find(engine, line.workload)
+    if row is None:
+        workload = line.workload.partition(":")[0]
+        if any(case.name == workload for case in ENGINES[engine].cases):
+            raise ReportError(f"the results lack {workload} on {engine}; use those of a full run")
+        return "n/a"
+    if row.status != Status.OK:
+        return row.status
+    if line.metric:
+        return format_number(row.metrics[line.metric])
+    return format_time(results, row)
+
+
+def format_time(results: Results, row: Row) -> str:
+    return ("~" if row.size < row.full_size else "") + format_number(results.full_size_s(row))
+
+
+def format_number(value: float) -> str:
+    decimals = 2 if value < 1 else 1 if value < 10 else 0
+    return f"{value:,.{decimals}f}"
+
+
+def setup_list(results: Results) -> str:
+    machine = results.machine
+    cpu = re.sub(r"\((R|TM)\)", "", machine["cpu"])
+    versions = ", ".join(f"{name} {version}" for name, version in results.versions.items())
+    items = [
+        f"**Date:** {results.date}, at commit `{results.commit}`.",
+        f"**Machine:** {machine['cpus']} CPUs ({cpu}), {machine['memory_gib']} GiB of memory,"
+        f" {machine['file_system']}, Linux {machine['linux']}, Python {machine['python']}.",
+        f"**Versions:** {versions}.",
+        f"**Command:** `{results.command}`, which took {results.duration_s} s.",
+    ]
+    return "\n".join(f"- {item}" for item in items)
+
+
+def terminal_table(results: Results) -> str:
+    """Lists every row by workload, fastest first."""
+    order = ["server", *WORKLOADS]
+    names = dict.fromkeys(row.workload for row in results.rows)
+    sections = []
+    for name in sorted(names, key=lambda name: order.index(name.partition(":")[0])):
+        rows = [row for row in results.rows if row.workload == name]
+        rows.sort(key=lambda row: (row.status != Status.OK, results.full_size_s(row)))
+        header = f"{name:26}{'size':>6}{'startup':>9}{'wall':>8}{'CPU':>8}{'full size':>11}"
+        body = "\n".join(terminal_line(results, row) for row in rows)
+        sections.append(f"{header}\n{textwrap.indent(body, '  ')}")
+    return "\n\n".join(sections)
+
+
+def terminal_line(results: Results, row: Row) -> str:
+    name = f"{row.engine}/{row.variant}" if row.variant else row.engine
+    if row.status != Status.OK:
+        return f"{name:24}{row.size:6}  {row.status}"
+    times = f"{row.startup_s:9.2f}{row.wall_s:8.2f}{row.cpu_s:8.2f}{format_time(results, row):>11}"
+    metrics = "".join(f"  {key}={value}" for key, value in row.metrics.items())
+    return f"{name:24}{row.size:6}{times}{metrics}"

@@ -1,0 +1,74 @@
+"""The result of a benchmark run, and its JSON file."""
+
+import json
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Self
+
+
+class Status(StrEnum):
+    OK = "ok"
+    # The engine rejected the workload because of a known limit.
+    REFUSED = "refused"
+    FAILED = "failed"
+    TIMED_OUT = "timed out"
+
+
+@dataclass(frozen=True)
+class Row:
+    """One measurement."""
+
+    engine: str
+    # The name of a workload, `server` for the startup of a server, or one of the two phases
+    # `edit: nothing` and `edit: last step`.
+    workload: str
+    variant: str = ""
+    status: Status = Status.OK
+    size: int = 1
+    full_size: int = 1
+    # From the start of the program until its engine is ready.
+    startup_s: float = 0
+    # From then until the result. For a cold workload, it includes `startup_s`.
+    wall_s: float = 0
+    # The CPU time of all processes, including servers, during `wall_s`.
+    cpu_s: float = 0
+    metrics: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Results:
+    date: str
+    commit: str
+    command: str
+    machine: dict[str, Any]
+    versions: dict[str, str]
+    duration_s: int
+    rows: list[Row]
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        fields = json.loads(path.read_text())
+        rows = [Row(**row | {"status": Status(row["status"])}) for row in fields.pop("rows")]
+        return cls(**fields, rows=rows)
+
+    def save(self, path: Path) -> None:
+        path.write_text(json.dumps(asdict(self), indent=2) + "\n")
+
+    def find(self, engine: str, workload: str) -> Row | None:
+        """Returns the row of the natural implementation."""
+        key = (engine, workload, "")
+        return next((r for r in self.rows if (r.engine, r.workload, r.variant) == key), None)
+
+    def full_size_s(self, row: Row) -> float:
+        """Extrapolates `wall_s` linearly to the full size, without scaling fixed costs.
+
+        The fixed costs are the engine's time for `hello`, and 1 s if a model was loaded only once.
+        """
+        fixed = 0.0
+        if row.workload != "runs" and (hello := self.find(row.engine, "hello")):
+            fixed += hello.wall_s - hello.startup_s
+        if row.metrics.get("loads") == 1:
+            fixed += 1
+        fixed = min(fixed, row.wall_s)
+        return fixed + (row.wall_s - fixed) * row.full_size / row.size
