@@ -51,14 +51,15 @@ def run(options: argparse.Namespace) -> int:
 
 def install(engines: list[str], dagmar: Path) -> dict[str, str]:
     """Installs the engines, and returns the versions of their packages."""
+    needs_dagmar = any(ENGINES[name].program == "dagmar" for name in engines)
+    if needs_dagmar and not dagmar.is_file():
+        raise FileNotFoundError(f"{dagmar} not found; run `cargo build --release` or pass --dagmar")
     pins = []
     for engine in (ENGINES[name] for name in engines):
         install_packages(engine)
         pins += [*engine.pip_packages, *engine.conda_packages]
     versions = dict(pin.split("==") for pin in [*pins, NUMPY])
-    if any(ENGINES[name].program == "dagmar" for name in engines):
-        return {"dagmar": install_dagmar(dagmar), **versions}
-    return versions
+    return {"dagmar": install_dagmar(dagmar), **versions} if needs_dagmar else versions
 
 
 def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:

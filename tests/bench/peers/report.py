@@ -101,7 +101,7 @@ def format_time(results: Results, row: Row) -> str:
 
 
 def format_number(value: float) -> str:
-    decimals = 2 if value < 1 else 1 if value < 10 else 0
+    decimals = 3 if value < 0.01 else 2 if value < 1 else 1 if value < 10 else 0
     return f"{value:,.{decimals}f}"
 
 
