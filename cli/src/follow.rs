@@ -10,6 +10,7 @@ use dagmar_api::{
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
+use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
@@ -19,22 +20,29 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, VerbosityArguments};
+use crate::render::failed_items::FailedItems;
 use crate::render::failure_report::Failures;
+use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::unstored_files::UnstoredFiles;
-use crate::render::{self, events, progress};
+use crate::render::{self, Screen, events, progress};
 use crate::session::{RunTarget, Session, default_cancel_reason, print_line, print_lines, stdout};
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After a longer gap the process was suspended (Ctrl-Z), and the lines above belong to others.
+/// An estimate lists earlier runs, so it is requested rarely, and not at all for a short run.
+const ETA_DELAY: Duration = Duration::from_secs(1);
+const ETA_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A longer gap between redraws means that the process was suspended (Ctrl-Z), so other programs
+/// may have written below the display.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verbosity {
     Quiet,
-    /// A status display on a terminal, else one line for each step.
+    /// A progress display on a terminal, otherwise one line for each step.
     Normal,
     /// One line for every change.
     Verbose,
@@ -87,8 +95,9 @@ pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions) ->
     let StartedRun { run, foreground, .. } = started;
     let Some(foreground) = foreground else { return wait(session, &run, options, None) };
     session.set_quiet(options.verbosity == Verbosity::Quiet);
-    show(session, &run, options, Some(&*foreground), None)?;
-    report(session, foreground.finish()?, options)
+    let mut display = ProgressDisplay::new(session, &run);
+    show(&mut display, options, Some(&*foreground), None)?;
+    report_end(session, foreground.finish()?, options, display.has_listed_failures)
 }
 
 /// Follows a run that another process executes, and reports its end.
@@ -99,14 +108,15 @@ pub fn wait(
     deadline: Option<Instant>,
 ) -> CommandResult {
     session.set_quiet(options.verbosity == Verbosity::Quiet);
-    show(session, run, options, None, deadline)?;
+    let mut display = ProgressDisplay::new(session, run);
+    show(&mut display, options, None, deadline)?;
     let summary = session.service.summary(run)?;
     let completion =
         CompletedRun { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
-    report(session, completion, options)
+    report_end(session, completion, options, display.has_listed_failures)
 }
 
-/// Prints what runs in a run that has just started, and the service's warnings about it.
+/// Prints the plan of a run that has just started, and the service's warnings about it.
 pub fn report_start(session: &Session, started: &StartedRun) {
     let notices = session.notices();
     for line in started.plan.iter().flat_map(render::plan::lines) {
@@ -139,12 +149,12 @@ pub fn detach_hint(run: &RunId) -> String {
 }
 
 fn show(
-    session: &Session,
-    run: &RunId,
+    display: &mut ProgressDisplay<'_>,
     FollowOptions { verbosity, has_output, .. }: FollowOptions,
     foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
+    let (session, run) = (display.session, display.run);
     let service = &*session.service;
     let (interrupts, changes, mut notices) = match foreground {
         Some(run) => (run.interrupts(), run.changes(), run.notices()),
@@ -152,7 +162,6 @@ fn show(
     };
     let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
-    let mut display = StatusDisplay { session, run, lines: 0, last_drawn: Instant::now() };
     let mut output = StepOutput::open(service, run, has_output)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
@@ -167,6 +176,9 @@ fn show(
                         None => Ok(check_has_ended(service, run)?),
                     };
                 };
+                if is_drawn && let RunChange::Step(step) = &change {
+                    display.failed_items.push(step);
+                }
                 let has_ended = matches!(change, RunChange::Ended { .. });
                 if has_ended {
                     display.clear();
@@ -188,10 +200,14 @@ fn show(
                     return Err(Failure::Interrupted);
                 };
                 interrupt_count += 1;
+                display.clear();
                 stop(session, run, foreground, interrupt_count)?;
             }
             recv(notices) -> notice => match notice {
-                Ok(notice) => session.notices().info(notice),
+                Ok(notice) => {
+                    display.clear();
+                    session.notices().info(notice);
+                }
                 // The engine is stopping, and the stream of changes reports why.
                 Err(_) => notices = never(),
             },
@@ -244,6 +260,17 @@ pub fn report(
     completion: CompletedRun,
     options: FollowOptions,
 ) -> CommandResult {
+    report_end(session, completion, options, false)
+}
+
+/// If failed items were listed as they failed, the report details one for each step instead of
+/// repeating the list.
+fn report_end(
+    session: &Session,
+    completion: CompletedRun,
+    options: FollowOptions,
+    has_listed_failures: bool,
+) -> CommandResult {
     let CompletedRun { summary, has_output, ran_in_place, warnings } = completion;
     let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
@@ -266,8 +293,11 @@ pub fn report(
             }
         }
         let retry = retry_hint(run, summary.status, failures.first_unknown_step());
+        if has_listed_failures {
+            failures.keep_first_items();
+        }
         let failures = failures.lines(run.as_str(), &session.err);
-        let show = (!failures.is_empty()).then(|| format!("  look   dagmar show {run}"));
+        let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
         for line in unstored.lines().into_iter().chain(failures).chain(show).chain(retry) {
             session.hint(&line);
         }
@@ -290,23 +320,23 @@ pub fn report(
 /// again only if it is named.
 pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
     (status == RunStatus::Failed).then(|| match unknown_step {
-        None => format!("  again  dagmar retry {run}    keeps the results that are still valid"),
+        None => format!("  retry  dagmar retry {run}"),
         Some(step) => {
             let step = shell_quote(&step);
-            format!("  again  dagmar retry {run} --step {step}    it may have run already")
+            format!("  retry  dagmar retry {run} --step {step}    the step may already have run")
         }
     })
 }
 
 fn timeout_error(run: &RunId) -> Error {
-    Error::new(Code::StillRunning, format!("{run} still runs"))
-        .with_detail("only the wait has ended")
+    Error::new(Code::StillRunning, format!("{run} is still running"))
+        .with_detail("the wait timed out; the run continues")
         .with_help(format!("dagmar why {run}"))
 }
 
 fn killed_error(run: &RunId) -> Error {
     Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
-        .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
+        .with_help(format!("dagmar resume {run}    records the end without running any step"))
 }
 
 /// The error of a stopped engine, with its cause, which is usually a failed disk write.
@@ -316,8 +346,8 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
     causes
         .into_iter()
         .fold(Error::new(Code::Interrupted, message), Error::with_detail)
-        .with_detail("its log is on disk, and none of its steps is running")
-        .with_help(format!("dagmar resume {run}    once that is fixed"))
+        .with_detail("its state is saved, and none of its steps is running")
+        .with_help(format!("dagmar resume {run}    after fixing the cause"))
 }
 
 /// Step output, printed on stdout while the run is in progress.
@@ -362,65 +392,96 @@ impl StepOutput {
     }
 }
 
-/// A status display of a few lines that is redrawn in place.
-struct StatusDisplay<'a> {
+/// The progress of a run on stderr: a few lines that are redrawn in place, below the failed items.
+struct ProgressDisplay<'a> {
     session: &'a Session,
     run: &'a RunId,
-    /// Lines of the last display that are still on the screen.
-    lines: usize,
+    view: ProgressView,
+    failed_items: FailedItems,
+    has_listed_failures: bool,
+    eta: Option<Eta>,
+    eta_due: Instant,
+    /// The lines that the next redraw replaces.
+    drawn: Vec<String>,
     last_drawn: Instant,
 }
 
-impl StatusDisplay<'_> {
+impl<'a> ProgressDisplay<'a> {
+    fn new(session: &'a Session, run: &'a RunId) -> Self {
+        let now = Instant::now();
+        ProgressDisplay {
+            session,
+            run,
+            view: ProgressView::default(),
+            failed_items: FailedItems::default(),
+            has_listed_failures: false,
+            eta: None,
+            eta_due: now + ETA_DELAY,
+            drawn: Vec::new(),
+            last_drawn: now,
+        }
+    }
+
     fn until_next(&self) -> Duration {
         REDRAW_INTERVAL.saturating_sub(self.last_drawn.elapsed())
     }
 
-    /// Removes the display before other output.
-    fn clear(&mut self) {
-        // A closed terminal must not stop the run.
-        let _ = std::io::stderr().write_all(self.erasure().as_bytes());
+    /// The terminal as it is now: it may have been resized.
+    fn screen(&self) -> Screen {
+        Screen::stderr(self.session.color)
     }
 
-    /// Moves to the start of the last display and clears everything below.
-    fn erasure(&mut self) -> String {
-        if self.session.take_stderr_written() {
-            // Other lines are below the display now.
-            self.lines = 0;
-        }
-        match std::mem::take(&mut self.lines) {
-            0 => String::new(),
-            lines => format!("\u{1b}[{lines}A\u{1b}[J"),
+    /// Removes the display before other output.
+    fn clear(&mut self) {
+        if !self.drawn.is_empty() {
+            self.replace(&[], Vec::new(), &self.screen());
         }
     }
 
     fn draw(&mut self) -> Result<(), Error> {
-        let gap = self.last_drawn.elapsed();
+        let is_foreground = is_foreground_process();
+        if !is_foreground || self.last_drawn.elapsed() > SUSPENDED_AFTER {
+            self.drawn.clear();
+        }
+        let result = if is_foreground { self.redraw() } else { Ok(()) };
         self.last_drawn = Instant::now();
-        if gap > SUSPENDED_AFTER {
-            self.lines = 0;
-        }
-        if !is_foreground_process() {
-            self.lines = 0;
-            return Ok(());
-        }
-        let screen = &self.session.err;
-        let max_steps = progress::steps_that_fit(screen);
-        let progress = match self.session.service.progress(self.run, max_steps) {
+        result
+    }
+
+    fn redraw(&mut self) -> Result<(), Error> {
+        let service = &self.session.service;
+        let progress = match service.progress(self.run, progress::steps_that_fit(&self.screen())) {
             // Keep the last display until the coordinator is back or the change stream ends.
             Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
         };
-        let lines = progress::lines(&progress, clock::wall(), screen);
-        let mut text = self.erasure();
-        for line in &lines {
+        if self.eta_due <= Instant::now() {
+            // The display is useful without an estimate.
+            self.eta = service.eta(self.run).unwrap_or_default();
+            self.eta_due = Instant::now() + ETA_INTERVAL;
+        }
+        let screen = self.screen();
+        let failures = self.failed_items.take_lines(&screen);
+        self.has_listed_failures |= !failures.is_empty();
+        let lines = self.view.lines(progress, self.eta, clock::wall(), &screen);
+        self.replace(&failures, lines, &screen);
+        Ok(())
+    }
+
+    /// Replaces the display with permanent lines and a new display, in one write to avoid flicker.
+    fn replace(&mut self, permanent: &[String], lines: Vec<String>, screen: &Screen) {
+        if self.session.take_stderr_written() {
+            // Erasing the display would also erase the lines below it.
+            self.drawn.clear();
+        }
+        let mut text = progress::erase(&self.drawn, screen);
+        for line in permanent.iter().chain(&lines) {
             text += line;
             text.push('\n');
         }
         // A closed terminal must not stop the run.
         let _ = std::io::stderr().write_all(text.as_bytes());
-        self.lines = lines.len();
-        Ok(())
+        self.drawn = lines;
     }
 }
 

@@ -236,6 +236,9 @@ pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
     RunSummary::of(&record, name.unwrap_or(&view.graph().name))
 }
 
+/// The nested maps that the progress of a run includes.
+const NESTED_MAPS_MAX: usize = 5;
+
 /// The summary of a run, with at most `max_steps` steps of its root.
 pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
     let (steps, omitted_step_count) = match max_steps {
@@ -243,7 +246,11 @@ pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
         0 => (Vec::new(), view.root_len()),
         max_steps => select_steps(view.root_steps(), max_steps),
     };
-    RunProgress { summary: summary(view), steps, omitted_step_count }
+    let nested_maps = match max_steps.min(NESTED_MAPS_MAX) {
+        0 => Vec::new(),
+        limit => view.nested_maps().take(limit).collect(),
+    };
+    RunProgress { summary: summary(view), steps, omitted_step_count, nested_maps }
 }
 
 /// The record without its parameters, which listings do not need.

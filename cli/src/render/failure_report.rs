@@ -1,5 +1,7 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
+use std::collections::HashSet;
+
 use dagmar_common::error::shell_quote;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
 
@@ -89,6 +91,12 @@ impl Failures {
         };
         let first = self.shown.first().filter(|_| self.shown.iter().all(is_unknown))?;
         Some(format_step_path(&first.node.path))
+    }
+
+    /// Keeps only the first failed item of each step, which leaves more lines for its output.
+    pub fn keep_first_items(&mut self) {
+        let mut steps = HashSet::new();
+        self.shown.retain(|failure| steps.insert(step_of(&failure.node.path)));
     }
 
     /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.

@@ -77,7 +77,7 @@ pub fn item_text(label: &str) -> String {
     truncate_middle(&escaped(label), ITEM_WIDTH_MAX)
 }
 
-fn is_below(path: &str, outer: &str) -> bool {
+pub fn is_below(path: &str, outer: &str) -> bool {
     path.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'))
 }
 

@@ -5,6 +5,7 @@ pub mod coordinators;
 pub mod diff;
 pub mod error;
 pub mod events;
+pub mod failed_items;
 pub mod failure_report;
 pub mod html_report;
 mod map_items;

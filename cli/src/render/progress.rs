@@ -1,97 +1,260 @@
-//! The status display of a running run: one line for each step, and one for the rest.
+//! The progress display of a run: a header, one line for each step, and a bar for each map.
+//!
+//! ```text
+//! ● sweep-4  12s elapsed, 20s to 31s left
+//!   ✓ extract    0.4s
+//!   ● each     ━━━━━━━━━━──────────────   84/200  3 failed  14s left
+//!   ◐ report
+//! ```
 
-use dagmar_common::record::watch::{RunProgress, StepProgress};
-use dagmar_common::record::{NodeStatus, RunState, RunSummary, display};
-use dagmar_common::time::WallTime;
+mod throughput;
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use anstyle::{AnsiColor, Style};
+use dagmar_common::record::eta::Eta;
+use dagmar_common::record::watch::{RunProgress, StepProgress, select_steps};
+use dagmar_common::record::{NodeStatus, RunState, RunStatus, RunSummary, display};
+use dagmar_common::time::{Span, WallTime};
+
+use self::throughput::Throughput;
 use super::Screen;
+use super::map_items::is_below;
 use super::screen::{StatusMark, mark_of_node, mark_of_run};
-use super::text::{escaped, padded, truncate, width};
+use super::text::{escaped, padded, step_name, truncate, truncate_middle, width};
 
-/// Screen lines not used for steps: the header, a pause, the totals and the cursor's line.
+/// Screen lines not used for steps: the header, a pause, the totals, the cursor's line, and one
+/// line of earlier output.
 const RESERVED_LINES: usize = 5;
 /// Widest column for step names; longer names are truncated.
-const NAMES_WIDTH_MAX: usize = 32;
+const NAME_WIDTH_MAX: usize = 32;
+const BAR_WIDTH_MAX: usize = 24;
+/// If the labels would leave less for the bar, they are abbreviated.
+const BAR_WIDTH_LABELLED_MIN: usize = 10;
+/// A narrower bar is omitted.
+const BAR_WIDTH_MIN: usize = 4;
+/// Columns reserved after the count of a map, so that its bar keeps its width as labels appear.
+const LABELS_WIDTH: usize = "  999 failed  1m10s left".len();
+const SHORT_LABELS_WIDTH: usize = " x9 1m10s".len();
+
+const PLAIN: Style = Style::new();
+const DIM: Style = Style::new().dimmed();
+const GREEN: Style = AnsiColor::Green.on_default();
+const RED: Style = AnsiColor::Red.on_default();
 
 /// Number of steps that fit on a screen.
 pub fn steps_that_fit(screen: &Screen) -> usize {
     screen.height.saturating_sub(RESERVED_LINES).max(1)
 }
 
-/// Renders the lines below the header, none wider than the screen.
-pub fn lines(progress: &RunProgress, now: WallTime, screen: &Screen) -> Vec<String> {
-    let names: Vec<String> = progress.steps.iter().map(name).collect();
-    // Names take at most half of a narrow screen: the state after them matters more.
-    let max_width = NAMES_WIDTH_MAX.min(screen.width / 2);
-    let column = names.iter().map(|name| width(name)).max().unwrap_or(0).min(max_width);
-    let mut lines: Vec<String> = progress
-        .steps
-        .iter()
-        .zip(&names)
-        .map(|(step, name)| line(step, name, column, now, screen))
-        .collect();
-    let summary = &progress.summary;
-    if summary.state() == RunState::Paused {
-        let line = format!("  {}: dagmar resume {}", escaped(&summary.reason), summary.run_id);
-        lines.push(truncate(&line, screen.width));
-    }
-    if progress.omitted_step_count > 0 {
-        let more = if progress.steps.is_empty() { "" } else { "more " };
-        let (omitted, counts) = (progress.omitted_step_count, counts_text(summary));
-        let steps = display::format_count(omitted, &format!("{more}step"));
-        lines.push(truncate(&format!("  {steps}; of all {counts}"), screen.width));
-    }
-    lines
+/// Renders successive snapshots of one run.
+#[derive(Debug, Default)]
+pub struct ProgressView {
+    /// The running maps on the screen, by their dot paths.
+    maps: HashMap<Arc<str>, Throughput>,
+    /// The longest name so far. It never shrinks, so the columns stay put as rows come and go.
+    name_width: usize,
 }
 
-/// `square [3 of 4]`
-fn name(step: &StepProgress) -> String {
-    let name = escaped(&step.name);
-    match step.frame_count {
-        0 => name,
-        frames => format!("{name} [{} of {frames}]", step.ended_frame_count),
+impl ProgressView {
+    /// Renders the display, neither wider nor taller than the screen. An ended run has no header:
+    /// [`end_line`] follows its steps.
+    pub fn lines(
+        &mut self,
+        progress: RunProgress,
+        eta: Option<Eta>,
+        now: WallTime,
+        screen: &Screen,
+    ) -> Vec<String> {
+        let summary = progress.summary.clone();
+        let (rows, omitted) = select_rows(progress, steps_that_fit(screen));
+        self.observe(&rows, &summary, now);
+        let time_left = |step: &StepProgress| {
+            let remaining = step.frame_count.saturating_sub(finished(step));
+            self.maps.get(&step.name)?.time_left(remaining, now)
+        };
+
+        let mut lines = Vec::new();
+        if summary.status == RunStatus::Running {
+            let slowest_map = rows.iter().filter_map(time_left).max();
+            let estimate = eta.and_then(|eta| estimate(eta, slowest_map, now));
+            lines.push(header(&summary, estimate, now, screen));
+        }
+        // On a narrow screen, the state matters more than the name.
+        let name_width = self.name_width.min(NAME_WIDTH_MAX).min(screen.width / 3);
+        for step in &rows {
+            let mut line = Line::marked("  ", mark_of(step), screen);
+            let name = truncate_middle(&step_name(&step.name), name_width);
+            line.push(PLAIN, &padded(&name, name_width));
+            if step.is_map && step.frame_count > 0 {
+                push_items(&mut line, step, time_left(step));
+            } else {
+                push_state(&mut line, step, now);
+            }
+            lines.push(line.finish());
+        }
+        let note = |text: String| {
+            let mut line = Line::new(screen);
+            line.push(PLAIN, &text);
+            line.finish()
+        };
+        if summary.state() == RunState::Paused {
+            let reason = escaped(&summary.reason);
+            lines.push(note(format!("  {reason}: dagmar resume {}", summary.run_id)));
+        }
+        if omitted > 0 {
+            let steps = display::format_count(omitted, "more step");
+            lines.push(note(format!("  {steps} (total: {})", counts_text(&summary))));
+        }
+        lines
+    }
+
+    fn observe(&mut self, rows: &[StepProgress], summary: &RunSummary, now: WallTime) {
+        let mut earlier = std::mem::take(&mut self.maps);
+        // The rate is measured again after a pause.
+        let is_active = summary.status == RunStatus::Running && summary.state() != RunState::Paused;
+        for step in rows {
+            self.name_width = self.name_width.max(width(&step_name(&step.name)));
+            if is_active && step.is_map && !step.status.has_ended() {
+                let mut throughput = earlier.remove(&step.name).unwrap_or_default();
+                throughput.observe(finished(step), summary.counts.active, now);
+                self.maps.insert(step.name.clone(), throughput);
+            }
+        }
     }
 }
 
-fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &Screen) -> String {
-    let mark = mark_of(step);
+/// Selects at most `limit` rows, each step followed by its nested maps, and counts the omitted steps.
+fn select_rows(progress: RunProgress, limit: usize) -> (Vec<StepProgress>, u64) {
+    let RunProgress { steps, omitted_step_count, mut nested_maps, .. } = progress;
+    nested_maps.truncate(limit / 2);
+    let (steps, omitted) = select_steps(steps.into_iter(), limit - nested_maps.len());
+    let mut rows = Vec::new();
+    for step in steps {
+        let name = step.name.clone();
+        rows.push(step);
+        rows.extend(nested_maps.iter().filter(|map| is_below(&map.name, &name)).cloned());
+    }
+    (rows, omitted_step_count + omitted)
+}
+
+/// The frames that have succeeded or failed. Cancelled ones are not progress.
+fn finished(step: &StepProgress) -> u32 {
+    step.succeeded_frame_count.saturating_add(step.failed_frame_count)
+}
+
+/// `● sweep-4  12s elapsed, 20s to 31s left`
+fn header(
+    summary: &RunSummary,
+    estimate: Option<String>,
+    now: WallTime,
+    screen: &Screen,
+) -> String {
+    let elapsed = format_seconds(now.since(summary.submitted_at));
+    let estimate = estimate.filter(|_| summary.hold.is_none());
+    let estimate = estimate.map(|text| format!(", {text}")).unwrap_or_default();
+    let mut line = Line::marked("", mark_of_run(summary.status), screen);
+    let name = summary.run_id.as_str();
+    let mut times = format!("  {elapsed} elapsed{estimate}");
+    if width(name) + width(&times) > line.available {
+        times = format!("  {elapsed}{estimate}");
+    }
+    let name_width = line.available.saturating_sub(width(&times)).max(line.available / 3);
+    line.push(PLAIN.bold(), &truncate_middle(name, name_width));
+    line.push(PLAIN, &times);
+    line.finish()
+}
+
+/// Formats the estimate from earlier runs, unless it has expired or a map will outlast it.
+fn estimate(eta: Eta, slowest_map: Option<Span>, now: WallTime) -> Option<String> {
+    let Eta::Between { earliest, latest, .. } = eta else {
+        return Some("longer than usual".to_owned());
+    };
+    if latest.since(now) <= slowest_map.unwrap_or_default() {
+        return None;
+    }
+    let [min, max] = [earliest, latest].map(|at| format_time_left(at.since(now)));
+    Some(if earliest <= now {
+        format!("up to {max} left")
+    } else if min == max {
+        format!("about {max} left")
+    } else {
+        format!("{min} to {max} left")
+    })
+}
+
+const SECOND: u64 = 1_000_000;
+
+/// Formats a duration without fractions of a second, which would change with every redraw.
+fn format_seconds(span: Span) -> String {
+    match span.0 / SECOND {
+        seconds @ 0..60 => format!("{seconds}s"),
+        _ => display::format_span_short(span),
+    }
+}
+
+/// Rounds up, so that unfinished work never has `0s` left.
+fn format_time_left(span: Span) -> String {
+    format_seconds(Span(span.0.saturating_add(SECOND - 1)))
+}
+
+/// `━━━━━━━━━━──────────────   84/200  3 failed  14s left`, or `━━───  84/200 ✗3 14s`
+fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) {
+    let total = map.frame_count.to_string();
+    let count = format!("{:>digits$}/{total}", finished(map), digits = total.len());
+    let labelled_bar = line.available.saturating_sub(count.len() + LABELS_WIDTH + 4);
+    let is_labelled = labelled_bar >= BAR_WIDTH_LABELLED_MIN;
+    let (gap, bar_width) = if is_labelled {
+        ("  ", labelled_bar)
+    } else {
+        (" ", line.available.saturating_sub(count.len() + SHORT_LABELS_WIDTH + 2))
+    };
+    if bar_width >= BAR_WIDTH_MIN {
+        line.push(PLAIN, gap);
+        push_bar(line, map, bar_width.min(BAR_WIDTH_MAX));
+    }
+    line.push(PLAIN, &format!("{gap}{count}"));
+    match map.failed_frame_count {
+        0 if map.reason.is_empty() => {}
+        0 => line.push(PLAIN, &format!("{gap}{}", escaped(&map.reason))),
+        failed if is_labelled => line.push(RED, &format!("  {failed} failed")),
+        failed if line.screen.has_symbols => line.push(RED, &format!(" ✗{failed}")),
+        failed => line.push(RED, &format!(" !{failed}")),
+    }
+    if let Some(time) = time_left.map(format_time_left) {
+        line.push(PLAIN, &format!("{gap}{time}{}", if is_labelled { " left" } else { "" }));
+    }
+}
+
+/// The bar is full only when every item has finished, and any failed item gets a cell.
+fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
+    let cells = |items: u32| {
+        let share = u64::from(items.min(map.frame_count)) * bar_width as u64;
+        (share / u64::from(map.frame_count)) as usize
+    };
+    let failed = cells(map.failed_frame_count).max(usize::from(map.failed_frame_count > 0));
+    let filled = cells(finished(map)).max(failed);
+    let (full, empty) = if line.screen.has_symbols { ("━", "─") } else { ("#", "-") };
+    line.push(GREEN, &full.repeat(filled - failed));
+    line.push(RED, &full.repeat(failed));
+    line.push(DIM, &empty.repeat(bar_width - filled));
+}
+
+/// The duration and details of a step without a bar: `1.5s  attempt 2`.
+fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
     let duration = step.duration.or_else(|| {
-        let is_running = mark == mark_of_node(NodeStatus::Leased);
+        let is_running = step.status == NodeStatus::Leased;
         step.started_at.filter(|_| is_running).map(|started_at| now.since(started_at))
     });
-    let duration = duration.map(display::format_span_short).unwrap_or_default();
-    let details = details(step);
-    let symbol_width = if screen.has_symbols { 1 } else { 4 };
-    let head = padded("", 2);
-    let available = screen.width.saturating_sub(head.len() + symbol_width + 1);
-    let mut body = padded(&truncate(name, column), column);
-    if !duration.is_empty() || !details.is_empty() {
-        body += &format!("  {duration:>6}");
+    if let Some(duration) = duration {
+        line.push(PLAIN, &format!("  {:>5}", display::format_span_short(duration)));
     }
-    if !details.is_empty() {
-        body += &format!("  {details}");
-    }
-    let body = truncate(body.trim_end(), available);
-    let symbol = screen.symbol(mark);
-    // Measure without colour codes; the ASCII symbols differ in length.
-    let plain = Screen { has_color: false, ..*screen }.symbol(mark);
-    let gap = " ".repeat(symbol_width.saturating_sub(width(&plain)));
-    format!("{head}{symbol}{gap} {body}")
-}
-
-/// A composite counts as running as soon as any of its items has started.
-fn mark_of(step: &StepProgress) -> StatusMark {
-    let has_started =
-        step.frame_count > 0 && step.ended_frame_count + u32::from(step.counts.active > 0) > 0;
-    match step.status {
-        NodeStatus::Ready | NodeStatus::Waiting if has_started => mark_of_node(NodeStatus::Leased),
-        status => mark_of_node(status),
-    }
-}
-
-fn details(step: &StepProgress) -> String {
     let mut details = Vec::new();
-    if step.counts.failed > 0 {
+    if step.frame_count > 1 {
+        details.push(format!("{}/{}", finished(step), step.frame_count));
+    }
+    if step.counts.failed > 0 && step.reason.is_empty() {
         details.push(format!("{} failed", step.counts.failed));
     }
     if step.attempt > 1 {
@@ -103,7 +266,73 @@ fn details(step: &StepProgress) -> String {
         _ if !step.reason.is_empty() => details.push(escaped(&step.reason)),
         _ => {}
     }
-    details.join(", ")
+    if !details.is_empty() {
+        line.push(PLAIN, &format!("  {}", details.join(", ")));
+    }
+}
+
+/// A composite counts as running as soon as any of its items has started.
+fn mark_of(step: &StepProgress) -> StatusMark {
+    let has_started = finished(step) > 0 || step.counts.active > 0;
+    match step.status {
+        NodeStatus::Ready | NodeStatus::Waiting if has_started => mark_of_node(NodeStatus::Leased),
+        status => mark_of_node(status),
+    }
+}
+
+/// A line of styled text that is truncated at the width of the screen.
+pub(super) struct Line<'a> {
+    screen: &'a Screen,
+    text: String,
+    /// The columns that are still free.
+    pub available: usize,
+}
+
+impl<'a> Line<'a> {
+    pub fn new(screen: &'a Screen) -> Self {
+        Line { screen, text: String::new(), available: screen.width }
+    }
+
+    /// Starts a line with a status symbol. The ASCII symbols are padded to one width.
+    pub fn marked(indent: &str, mark: StatusMark, screen: &'a Screen) -> Self {
+        let symbol = screen.symbol(mark);
+        let columns = if screen.has_symbols { 2 } else { "FAIL ".len() };
+        let gap = " ".repeat(columns.saturating_sub(visible_width(&symbol)));
+        let available = screen.width.saturating_sub(indent.len() + columns);
+        Line { screen, text: format!("{indent}{symbol}{gap}"), available }
+    }
+
+    pub fn push(&mut self, style: Style, text: &str) {
+        if self.available == 0 || text.is_empty() {
+            return;
+        }
+        let mut shown = truncate(text, self.available);
+        if !self.screen.has_symbols {
+            shown = shown.replace('…', "~");
+        }
+        self.available = self.available.saturating_sub(width(text));
+        self.text += &self.screen.paint(style, &shown);
+    }
+
+    pub fn finish(self) -> String {
+        self.text.trim_end().to_owned()
+    }
+}
+
+/// The width of text without its colour codes.
+fn visible_width(text: &str) -> usize {
+    let mut parts = text.split('\u{1b}');
+    let first = parts.next().map_or(0, width);
+    first + parts.map(|part| part.split_once('m').map_or(0, |(_, text)| width(text))).sum::<usize>()
+}
+
+/// The control sequence that erases the lines above the cursor. A terminal that has become narrower
+/// since they were drawn has wrapped them.
+pub fn erase(lines: &[String], screen: &Screen) -> String {
+    match lines.iter().map(|line| visible_width(line).div_ceil(screen.width).max(1)).sum() {
+        0_usize => String::new(),
+        rows => format!("\r\u{1b}[{rows}A\u{1b}[J"),
+    }
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
@@ -139,79 +368,4 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use dagmar_common::record::{NodeCounts, RunStatus};
-    use dagmar_fixtures::{NOON, summary};
-
-    use super::*;
-
-    fn rendered(progress: &RunProgress, screen: Screen) -> String {
-        let now = WallTime(NOON.0 + 1_500_000);
-        lines(progress, now, &screen).join("\n")
-    }
-
-    #[test]
-    fn steps_are_aligned_with_their_times() {
-        assert_eq!(
-            rendered(&dagmar_fixtures::progress(), Screen::plain()),
-            "  ✓ extract            0.4s\n  ● square [3 of 4]    1.5s\n  ◐ total"
-        );
-        let ascii = Screen { has_symbols: false, ..Screen::plain() };
-        assert_eq!(
-            rendered(&dagmar_fixtures::progress(), ascii),
-            "  ok   extract            0.4s\n  run  square [3 of 4]    1.5s\n  wait total"
-        );
-    }
-
-    #[test]
-    fn failures_retries_and_skips_are_labelled() {
-        let mut progress = dagmar_fixtures::progress();
-        progress.steps[0].status = NodeStatus::Leased;
-        progress.steps[0].duration = None;
-        progress.steps[0].attempt = 2;
-        progress.steps[1].status = NodeStatus::Failed;
-        progress.steps[1].counts = NodeCounts { failed: 1, ..NodeCounts::default() };
-        progress.steps[2].status = NodeStatus::Skipped;
-        progress.steps[2].reason = "upstream failed: square\u{1b}[2J".into();
-        progress.omitted_step_count = 97;
-        assert_eq!(
-            rendered(&progress, Screen::plain()),
-            "  ● extract            1.5s  attempt 2\n  ✗ square [3 of 4]          1 failed\n  \
-             – total                    skipped: upstream failed: square\\u{1b}[2J\n  \
-             97 more steps; of all 2 done, 1 running, 1 waiting"
-        );
-    }
-
-    #[test]
-    fn no_line_is_wider_than_its_screen() {
-        let mut progress = dagmar_fixtures::progress();
-        progress.steps[0].name = "a step with a very long name that goes on and on and on".into();
-        progress.omitted_step_count = 5;
-        for columns in [20, 31, 40, 80] {
-            for has_symbols in [false, true] {
-                let screen = Screen { width: columns, has_symbols, ..Screen::plain() };
-                for line in lines(&progress, NOON, &screen) {
-                    assert!(width(&line) <= columns, "{columns}: {line:?}");
-                }
-            }
-        }
-        let narrow = Screen { width: 40, ..Screen::plain() };
-        for line in &lines(&progress, WallTime(NOON.0 + 1_500_000), &narrow)[..2] {
-            assert!(line.ends_with('s'), "the time stays: {line:?}");
-        }
-        assert_eq!(steps_that_fit(&Screen { height: 1, ..Screen::plain() }), 1);
-    }
-
-    #[test]
-    fn the_end_is_one_line() {
-        let check = |status, expected: &str| {
-            assert_eq!(end_line(&summary("hello-1", status), &Screen::plain()), expected);
-        };
-        check(RunStatus::Succeeded, "✓ hello-1 done in 1.2s");
-        check(RunStatus::Failed, "✗ hello-1 failed in 1.2s");
-        let mut stopped = summary("hello-1", RunStatus::Cancelled);
-        stopped.reason = "cancelled by anna".to_owned();
-        let line = end_line(&stopped, &Screen::plain());
-        assert_eq!(line, "⊘ hello-1 cancelled in 1.2s: cancelled by anna");
-    }
-}
+mod tests;

@@ -114,7 +114,7 @@ impl Screen {
         self.paint(Style::new().bold().fg_color(Some(AnsiColor::Red.into())), text)
     }
 
-    fn paint(&self, style: Style, text: &str) -> String {
+    pub fn paint(&self, style: Style, text: &str) -> String {
         if self.has_color { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 }

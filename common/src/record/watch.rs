@@ -72,6 +72,8 @@ pub struct RunProgress {
     pub steps: Vec<StepProgress>,
     /// The number of steps at the root that are not in `steps`.
     pub omitted_step_count: u64,
+    /// A few of the maps that are running inside other steps, named by their dot paths.
+    pub nested_maps: Vec<StepProgress>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,9 +83,12 @@ pub struct StepProgress {
     pub attempt: u32,
     pub started_at: Option<WallTime>,
     pub duration: Option<Span>,
-    /// The number of frames of a composite, and how many have ended; 0 for other steps.
+    /// Whether the frames are the items of a map.
+    pub is_map: bool,
+    /// The number of frames of a composite; 0 for other steps.
     pub frame_count: u32,
-    pub ended_frame_count: u32,
+    pub succeeded_frame_count: u32,
+    pub failed_frame_count: u32,
     /// The nodes in all frames of a composite, by status.
     pub counts: NodeCounts,
     pub reason: Arc<str>,
@@ -224,8 +229,10 @@ mod tests {
             attempt: 1,
             started_at: None,
             duration: None,
+            is_map: false,
             frame_count: 0,
-            ended_frame_count: 0,
+            succeeded_frame_count: 0,
+            failed_frame_count: 0,
             counts: NodeCounts::default(),
             reason: "".into(),
         }

@@ -81,10 +81,9 @@ impl RunAccess for ArchivedRuns {
                     }
                 }
                 RunLogEntry::Frame(frame) => {
-                    if let Some(step) = steps.last_mut() {
-                        let is_direct_child = frame.path.matches('.').count() == 1;
-                        step.ended_frame_count +=
-                            u32::from(is_direct_child && frame.status.has_ended());
+                    let is_direct_child = frame.path.matches('.').count() == 1;
+                    if is_direct_child && let Some(step) = steps.last_mut() {
+                        count_frames(step, frame.status, 1);
                     }
                 }
                 RunLogEntry::Repeated(folded) => {
@@ -94,8 +93,13 @@ impl RunAccess for ArchivedRuns {
                 }
             }
         }
-        let (steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
-        Ok(RunProgress { summary: self.archive.summary(), steps, omitted_step_count })
+        let (mut steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
+        if steps.iter().any(|step| step.frame_count > 0) {
+            let graph = self.archive.run_log()?.decode_graph()?;
+            steps.iter_mut().for_each(|step| step.is_map = graph.is_map(&step.name));
+        }
+        let summary = self.archive.summary();
+        Ok(RunProgress { summary, steps, omitted_step_count, nested_maps: Vec::new() })
     }
 
     fn watch(&self, _run: &RunId, _detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
@@ -183,16 +187,28 @@ fn step_progress(node: &NodeRecord) -> StepProgress {
         attempt: last.map_or(0, |last| last.number),
         started_at: first.map(|first| first.started_at),
         duration: last.filter(|last| last.status.has_duration()).map(|last| last.duration),
+        is_map: false,
         frame_count: node.frame_count,
-        ended_frame_count: 0,
+        succeeded_frame_count: 0,
+        failed_frame_count: 0,
         counts: NodeCounts::default(),
         reason: node.reason.clone(),
     }
 }
 
+fn count_frames(step: &mut StepProgress, status: NodeStatus, count: u32) {
+    // The frame of a reducer follows the items, and is not one of them.
+    let count = count.min(step.frame_count - step.succeeded_frame_count - step.failed_frame_count);
+    match status {
+        NodeStatus::Succeeded => step.succeeded_frame_count += count,
+        NodeStatus::Failed => step.failed_frame_count += count,
+        _ => {}
+    }
+}
+
 fn count_folded(step: &mut StepProgress, folded: &RepeatedFrames) {
-    if !folded.composite.contains('.') && folded.status.has_ended() {
-        step.ended_frame_count += folded.count;
+    if !folded.composite.contains('.') {
+        count_frames(step, folded.status, folded.count);
     }
     for node in &folded.nodes {
         step.counts.add(node.status, folded.count.into());

@@ -109,7 +109,9 @@ impl From<&RunProgress> for v1::GetProgressResponse {
             start_time: step.started_at.map(timestamp),
             duration: step.duration.map(duration),
             frame_count: step.frame_count,
-            ended_frame_count: step.ended_frame_count,
+            succeeded_frame_count: step.succeeded_frame_count,
+            failed_frame_count: step.failed_frame_count,
+            is_map: step.is_map,
             counts: Some(step.counts.into()),
             reason: step.reason.to_string(),
         };
@@ -117,6 +119,7 @@ impl From<&RunProgress> for v1::GetProgressResponse {
             summary: Some((&progress.summary).into()),
             steps: progress.steps.iter().map(step).collect(),
             omitted_step_count: progress.omitted_step_count,
+            nested_maps: progress.nested_maps.iter().map(step).collect(),
         }
     }
 }
@@ -133,7 +136,9 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
                 started_at: step.start_time.as_ref().map(wall_time),
                 duration: step.duration.as_ref().map(span),
                 frame_count: step.frame_count,
-                ended_frame_count: step.ended_frame_count,
+                succeeded_frame_count: step.succeeded_frame_count,
+                failed_frame_count: step.failed_frame_count,
+                is_map: step.is_map,
                 counts: required(step.counts, "counts")?.into(),
                 reason: step.reason.into(),
             })
@@ -142,6 +147,7 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
             summary: required(message.summary, "summary")?.try_into()?,
             steps: message.steps.into_iter().map(step).collect::<Result<_, _>>()?,
             omitted_step_count: message.omitted_step_count,
+            nested_maps: message.nested_maps.into_iter().map(step).collect::<Result<_, _>>()?,
         })
     }
 }

@@ -110,8 +110,8 @@ fn a_step_that_cannot_run_alone_is_named() {
 }
 
 /// Runs a program in a pseudo-terminal that reads from our stdin.
-const ON_A_TERMINAL: &str = "import os, pty, sys\n\
-                             sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))";
+pub const ON_A_TERMINAL: &str = "import os, pty, sys\n\
+                                 sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))";
 
 #[test]
 fn a_debugger_in_a_step_has_the_terminal() {

@@ -1,5 +1,6 @@
 //! Read access to one run: its record, graph, counts, status and progress.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::graph::{Graph, NodeKind};
@@ -16,6 +17,9 @@ use super::{NodeRecords, RunningTrials};
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{RunRow, StopReason};
 use crate::state::{ArchivedRunSummary, RunLocation, State};
+
+/// The search for nested maps visits at most this many frames, whatever the size of the run.
+const FRAMES_SEARCHED_MAX: usize = 4_096;
 
 /// A run in the state: live, or ended and not archived yet.
 #[derive(Clone, Copy)]
@@ -114,6 +118,34 @@ impl<'a> RunView<'a> {
     /// The top-level steps in order of declaration.
     pub fn root_steps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
         self.run.root_steps(self.running)
+    }
+
+    /// The maps that are running inside other steps, those of earlier items first.
+    pub fn nested_maps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
+        let run = self.run;
+        let frames = run.frames.iter().take(FRAMES_SEARCHED_MAX);
+        let maps: BTreeSet<(&[u32], u32)> = frames
+            .filter(|frame| !frame.is_free() && frame.indices.len() > 1)
+            .map(|frame| (run.groups.get(frame.group), frame.group))
+            .filter(|(group, _)| run.composite(group).is_map())
+            .map(|(group, number)| (&*group.indices, number))
+            .collect();
+        maps.into_iter().map(move |(_, number)| {
+            let group = run.groups.get(number);
+            StepProgress {
+                name: run.composite_path(number).into(),
+                status: NodeStatus::Leased,
+                attempt: 0,
+                started_at: None,
+                duration: None,
+                is_map: true,
+                frame_count: group.frame_count(),
+                succeeded_frame_count: group.succeeded_frame_count(),
+                failed_frame_count: group.failed_frame_count(),
+                counts: group.counts,
+                reason: Arc::default(),
+            }
+        })
     }
 
     /// The number of top-level steps.
@@ -246,8 +278,10 @@ impl RunRow {
             duration: last
                 .filter(|(.., status, _)| summary.status.has_ended() && status.has_duration())
                 .map(|(.., duration)| duration),
+            is_map: group.is_some_and(|group| self.composite(group).is_map()),
             frame_count: group.map_or(0, |group| group.frame_count()),
-            ended_frame_count: group.map_or(0, |group| group.ended.min(group.frame_count())),
+            succeeded_frame_count: group.map_or(0, |group| group.succeeded_frame_count()),
+            failed_frame_count: group.map_or(0, |group| group.failed_frame_count()),
             counts: group.map_or_else(NodeCounts::default, |group| group.counts),
             reason,
         }

@@ -126,6 +126,16 @@ impl GroupRow {
         self.count - self.first - u32::from(self.is_reducing)
     }
 
+    /// The number of frames that have succeeded, excluding a reducer's frame.
+    pub fn succeeded_frame_count(&self) -> u32 {
+        self.ended.saturating_sub(self.failed + self.cancelled).min(self.frame_count())
+    }
+
+    /// The number of frames that have failed, excluding a reducer's frame.
+    pub fn failed_frame_count(&self) -> u32 {
+        if self.is_reducing { 0 } else { self.failed }
+    }
+
     /// Whether this is the frame in which the reducer of a map runs.
     pub fn is_reducer(&self, frame: u32) -> bool {
         self.is_reducing && frame + 1 == self.count
