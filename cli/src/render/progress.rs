@@ -329,10 +329,8 @@ fn visible_width(text: &str) -> usize {
 /// The control sequence that erases the lines above the cursor. A terminal that has become narrower
 /// since they were drawn has wrapped them.
 pub fn erase(lines: &[String], screen: &Screen) -> String {
-    match lines.iter().map(|line| visible_width(line).div_ceil(screen.width).max(1)).sum() {
-        0_usize => String::new(),
-        rows => format!("\r\u{1b}[{rows}A\u{1b}[J"),
-    }
+    let rows: usize = lines.iter().map(|line| visible_width(line).div_ceil(screen.width)).sum();
+    if rows == 0 { String::new() } else { format!("\r\u{1b}[{rows}A\u{1b}[J") }
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`

@@ -13,7 +13,7 @@ use dagmar_common::record::watch::{
     select_steps,
 };
 use dagmar_common::record::{
-    NodeCounts, NodeRecord, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
+    NodeCounts, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
 };
 
 use super::archive::Archive;

@@ -63,7 +63,7 @@ fn a_narrow_screen_abbreviates_the_labels() {
     assert_eq!(
         watched(between(40, 40), narrow, |_| {}),
         [
-            "● greedy-yo…th-1608  14s, about 26s left",
+            "● greedy-y…ath-1608  14s, about 26s left",
             "  ✓ extract   0.4s",
             "  ● square  ━━━━───────  84/200 ✗3 20s",
             "  ◐ total",
