@@ -9,9 +9,9 @@ use dagmar_common::record::{NodeStatus, display};
 
 use super::Screen;
 use super::map_items::{is_below, item_text};
-use super::progress::Line;
+use super::progress::{Line, short_name};
 use super::screen::mark_of_node;
-use super::text::{escaped, step_name, truncate_middle, width};
+use super::text::{escaped, step_name, width};
 
 /// The failures that are listed for each top-level step. Its row in the display counts them all.
 const LISTED_MAX: usize = 10;
@@ -80,7 +80,7 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
     }
     let mut line = Line::marked("", mark_of_node(NodeStatus::Failed), screen);
     let name_width = line.available.saturating_sub(width(&cause) + 2).max(line.available / 2);
-    let mut name = step_name(&change.path);
+    let mut name = short_name(&change.path, name_width);
     // An item that equals its index adds nothing.
     if !change.item.is_empty() && change.path.rsplit('.').nth(1) != Some(&*change.item) {
         let with_item = format!("{name} ({})", item_text(&change.item));
@@ -88,7 +88,7 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
             name = with_item;
         }
     }
-    line.push(Style::new(), &format!("{}  {cause}", truncate_middle(&name, name_width)));
+    line.push(Style::new(), &format!("{name}  {cause}"));
     let last_line = attempt.map_or("", |attempt| attempt.last_line.trim());
     if !last_line.is_empty() && line.available >= LOG_WIDTH_MIN {
         line.push(Style::new().dimmed(), &format!("  {}", escaped(last_line)));

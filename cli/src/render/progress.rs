@@ -85,7 +85,7 @@ impl ProgressView {
         let name_width = self.name_width.min(NAME_WIDTH_MAX).min(screen.width / 3);
         for step in &rows {
             let mut line = Line::marked("  ", mark_of(step), screen);
-            let name = truncate_middle(&step_name(&step.name), name_width);
+            let name = short_name(&step.name, name_width);
             line.push(PLAIN, &padded(&name, name_width));
             if step.is_map && step.frame_count > 0 {
                 push_items(&mut line, step, time_left(step));
@@ -116,7 +116,9 @@ impl ProgressView {
         let is_active = summary.status == RunStatus::Running && summary.state() != RunState::Paused;
         for step in rows {
             self.name_width = self.name_width.max(width(&step_name(&step.name)));
-            if is_active && step.is_map && !step.status.has_ended() {
+            // The maps in different items take turns, so only the outer map has a steady rate.
+            let is_in_map = rows.iter().any(|row| row.is_map && is_below(&step.name, &row.name));
+            if is_active && step.is_map && !is_in_map && !step.status.has_ended() {
                 let mut throughput = earlier.remove(&step.name).unwrap_or_default();
                 throughput.observe(finished(step), summary.counts.active, now);
                 self.maps.insert(step.name.clone(), throughput);
@@ -137,6 +139,16 @@ fn select_rows(progress: RunProgress, limit: usize) -> (Vec<StepProgress>, u64) 
         rows.extend(nested_maps.iter().filter(|map| is_below(&map.name, &name)).cloned());
     }
     (rows, omitted_step_count + omitted)
+}
+
+/// Formats a dot path in at most `max` columns. Nested steps differ at the end, so that is kept.
+pub(super) fn short_name(path: &str, max: usize) -> String {
+    let name = step_name(path);
+    if width(&name) <= max || !path.contains('.') {
+        return truncate_middle(&name, max);
+    }
+    let mut suffixes = name.char_indices().map(|(start, _)| &name[start..]);
+    format!("…{}", suffixes.find(|suffix| width(suffix) < max).unwrap_or_default())
 }
 
 /// The frames that have succeeded or failed. Cancelled ones are not progress.

@@ -119,6 +119,26 @@ fn nested_maps_follow_their_step() {
 }
 
 #[test]
+fn a_nested_map_keeps_its_index_on_a_narrow_screen() {
+    let lines = watched(None, Screen { width: 40, ..Screen::plain() }, add_nested_maps);
+    assert!(lines[4].starts_with("  ● …re[10].folds ━"), "{lines:#?}");
+}
+
+#[test]
+fn only_the_outermost_map_has_an_estimate() {
+    let has_estimate = |is_outer_map| {
+        let lines = watched(None, Screen::plain(), |progress| {
+            let inner = StepProgress { name: "square.0.folds".into(), ..progress.steps[1].clone() };
+            progress.nested_maps = vec![inner];
+            progress.steps[1].is_map = is_outer_map;
+        });
+        [2, 3].map(|row| lines[row].ends_with(" left"))
+    };
+    assert_eq!(has_estimate(true), [true, false]);
+    assert_eq!(has_estimate(false), [false, true]);
+}
+
+#[test]
 fn an_ended_run_keeps_its_steps_without_a_header() {
     let lines = watched(None, Screen::plain(), |progress| {
         progress.summary.status = RunStatus::Failed;
