@@ -43,9 +43,11 @@ lint:
     cargo deny check --allow duplicate bans licenses sources
     cargo clippy --workspace --all-targets -- -D warnings
 
-# Regenerate the reference pages
+# Regenerate the pages in docs/reference from the source
 generate:
-    DAGMAR_WRITE_PAGES=1 cargo test --workspace the_page_of
+    DAGMAR_WRITE_PAGES=1 cargo test --workspace --lib commands::reference
+    cargo build
+    sdk/python/check --update-docs -k reference
 
 # Build the documentation site in target/site; needs mkdocs
 docs:

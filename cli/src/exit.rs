@@ -19,26 +19,14 @@ pub enum Exit {
     Interrupted = 130,
 }
 
-/// Text of `dagmar help exit-codes`.
-pub const EXIT_CODES_HELP: &str = "\
-Exit codes of dagmar
-
-    0  success (an empty list too)
-    1  the run failed, or the command failed for another reason
-    2  usage: a bad flag, a pipeline or a parameter with faults; nothing was submitted
-    3  the run was cancelled
-    4  not allowed
-    5  the process that should answer cannot be reached
-    6  the run still goes on
-    7  no such run or step, or more than one
-  130  interrupted from the keyboard before anything was submitted
-
-A run that failed never exits 0.
-";
+/// The text of `dagmar help exit-codes`.
+pub fn help() -> String {
+    let lines = Exit::ALL.map(|exit| format!("{:>5}  {}\n", exit as u8, exit.meaning()));
+    format!("Exit codes\n\n{}\nA failed run never exits with 0.\n", lines.concat())
+}
 
 impl Exit {
-    #[cfg(test)]
-    const ALL: [Exit; 9] = [
+    pub const ALL: [Exit; 9] = [
         Exit::Success,
         Exit::Failed,
         Exit::Usage,
@@ -49,6 +37,20 @@ impl Exit {
         Exit::NotFound,
         Exit::Interrupted,
     ];
+
+    pub fn meaning(self) -> &'static str {
+        match self {
+            Exit::Success => "success, including an empty list",
+            Exit::Failed => "the run failed, or the command failed for another reason",
+            Exit::Usage => "invalid flag, pipeline or parameter; nothing was submitted",
+            Exit::Cancelled => "the run was cancelled",
+            Exit::Forbidden => "permission denied",
+            Exit::Unreachable => "the coordinator or the run's process is unreachable",
+            Exit::StillRunning => "the run is still in progress",
+            Exit::NotFound => "the run or step was not found, or the name is ambiguous",
+            Exit::Interrupted => "interrupted by Ctrl-C before anything was submitted",
+        }
+    }
 
     pub fn from_run_status(status: RunStatus) -> Self {
         match status {
@@ -104,13 +106,6 @@ mod tests {
         }
         for status in [RunStatus::Failed, RunStatus::Cancelled, RunStatus::Running] {
             assert_ne!(Exit::from_run_status(status), Exit::Success);
-        }
-    }
-
-    #[test]
-    fn every_exit_code_is_listed_in_the_help() {
-        for exit in Exit::ALL {
-            assert!(EXIT_CODES_HELP.contains(&format!("{:>5}  ", exit as u8)), "{exit:?}");
         }
     }
 }

@@ -17,14 +17,18 @@ pub struct Error {
     pub help: Vec<String>,
 }
 
-/// Declares the codes with their numbers and their machine-readable names.
+/// Declares the codes with their numbers and their machine-readable names. The doc comment of a
+/// code is its explanation for users.
 macro_rules! codes {
-    ($($(#[$doc:meta])* $name:ident = $number:literal => $reason:literal,)*) => {
+    ($(
+        $(#[doc = $doc:literal])+ $name:ident = $number:literal => $reason:literal,
+        fix: $fix:literal;
+    )*) => {
         /// The kind of an error. Numbers are stable, because scripts compare them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u16)]
         pub enum Code {
-            $($(#[$doc])* $name = $number,)*
+            $($(#[doc = $doc])+ $name = $number,)*
         }
 
         impl Code {
@@ -36,54 +40,122 @@ macro_rules! codes {
                     $(Code::$name => $reason,)*
                 }
             }
+
+            /// What the code means, in Markdown.
+            pub fn explanation(self) -> &'static str {
+                match self {
+                    $(Code::$name => concat!($($doc),+).trim_start(),)*
+                }
+            }
+
+            /// What to do about it, in Markdown.
+            pub fn fix(self) -> &'static str {
+                match self {
+                    $(Code::$name => $fix,)*
+                }
+            }
         }
     };
 }
 
 codes! {
-    /// The pipeline file does not exist.
+    /// The pipeline file does not exist. Without a path, Dagmar looks for `pipeline.yaml` and
+    /// `pipeline.yml`.
     NoPipelineFile = 1 => "NO_PIPELINE_FILE",
-    /// The command line is incomplete or contradicts itself.
+    fix: "Pass the path, as in `dagmar run path/to/file.yaml`, or create a pipeline with `dagmar \
+          init`.";
+
+    /// The command line or the request is invalid or incomplete.
     Usage = 2 => "USAGE",
-    /// The pipeline or its parameters have errors, each with a code of its own (E0101 to E0299).
+    fix: "See `dagmar COMMAND --help`.";
+
+    /// The pipeline, its parameters or its configuration have errors, each with its own code.
     BadPipeline = 100 => "BAD_PIPELINE",
-    /// The submitted graph is not valid.
+    fix: "Run `dagmar lint` to list them.";
+
+    /// The submitted graph is invalid.
     BadGraph = 140 => "BAD_GRAPH",
-    /// The files of the project cannot be uploaded to a cluster.
+    fix: "Compile the pipeline again with `dagmar compile`, and submit the result unchanged.";
+
+    /// The project cannot be uploaded to the cluster, usually because its files are too many or too
+    /// large.
     BadProject = 155 => "BAD_PROJECT",
-    /// The run id is not allowed, or is taken.
+    fix: "Add the files that no step needs to `.gitignore`.";
+
+    /// The run id is invalid.
     BadRunId = 300 => "BAD_RUN_ID",
+    fix: "Use at most 128 letters, digits, `-`, `_` and `.`.";
+
+    /// A run with this id already exists.
     RunIdTaken = 301 => "ALREADY_EXISTS",
-    /// The run has ended, and the request needs a live one.
+    fix: "Choose another `--run-id`, or omit it to get a generated one.";
+
+    /// The command needs an active run, but the run has ended.
     RunEnded = 302 => "RUN_ENDED",
-    /// The process that owned the run is gone.
+    fix: "See its result with `dagmar show RUN`.";
+
+    /// The process that was executing the run exited before the run ended.
     Interrupted = 303 => "INTERRUPTED",
-    /// The run is still in progress, and the request needs a stopped one.
+    fix: "Continue the run with `dagmar resume RUN`.";
+
+    /// The command needs a stopped run, but the run is still in progress.
     StillRunning = 304 => "STILL_RUNNING",
-    /// A request id was used again with different content.
+    fix: "Wait with `dagmar wait RUN`, or stop it with `dagmar cancel RUN`.";
+
+    /// A client used the same request id for two different requests.
     RequestReused = 305 => "REQUEST_REUSED",
-    /// Too many requests are waiting; try again later.
+    fix: "Generate a new id for each request, and reuse it only to retry that request.";
+
+    /// The server has too many pending requests, and did not start this one.
     Busy = 306 => "BUSY",
-    /// No step of the run would run again.
+    fix: "Try again later.";
+
+    /// The run has no step that a retry would run again.
     NothingToRetry = 307 => "NOTHING_TO_RETRY",
-    /// Artifacts of earlier steps are missing from the catalog.
+    fix: "Select steps with `dagmar retry RUN --step NAME`.";
+
+    /// Files that the command needs are not in the catalog. The run was imported without them, or
+    /// they were deleted or corrupt.
     FilesMissing = 309 => "FILES_MISSING",
-    /// The object belongs to another user, or the request is not allowed.
+    fix: "Import the run again with its files, or recreate them with `dagmar retry RUN --step \
+          NAME`. If a submission failed, submit it again.";
+
+    /// Permission is denied: the run or file belongs to another user, or your role does not allow
+    /// the request.
     Forbidden = 401 => "FORBIDDEN",
-    /// The owner of the run does not respond.
+    fix: "Run the command as the owner, or use a token with the required role.";
+
+    /// The coordinator, or the process that executes the run, does not respond.
     Unreachable = 501 => "UNREACHABLE",
+    fix: "Check that the process named in the message is running and reachable.";
+
+    /// The name matches more than one run or other object.
     Ambiguous = 701 => "AMBIGUOUS",
+    fix: "Give more of the name.";
+
+    /// The run, step, attempt or other object does not exist.
     NotFound = 702 => "NOT_FOUND",
-    /// Stored bytes differ from those that were written.
+    fix: "List runs with `dagmar ls --all`, and steps with `dagmar show RUN`.";
+
+    /// Stored data is corrupt, and was not used.
     Damaged = 901 => "DAMAGED",
-    /// An I/O operation failed.
+    fix: "Run the command that the message suggests, or restore a backup.";
+
+    /// Reading or writing a file or object failed.
     Storage = 902 => "STORAGE",
-    /// The data or the request comes from a newer version of the program.
+    fix: "Fix the cause that the message names, such as a full disk or missing permissions.";
+
+    /// The data or the request comes from a newer version of Dagmar. Nothing was changed.
     Newer = 903 => "NEWER",
-    /// The data or the request comes from an older build that is no longer supported.
+    fix: "Upgrade Dagmar to that version or a later one.";
+
+    /// The data or the request comes from an unsupported pre-release build. Nothing was changed.
     Older = 904 => "OLDER",
-    /// A bug in Dagmar.
+    fix: "Read the data with the build that wrote it, or move it away and start again.";
+
+    /// Dagmar has a bug.
     Internal = 999 => "INTERNAL",
+    fix: "Report it with the full message.";
 }
 
 impl Code {
@@ -241,13 +313,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_unique_and_documented() {
+    fn every_code_is_unique() {
         for code in Code::ALL {
             assert_eq!(Code::from_number(code.number()), Some(code));
             let same = Code::ALL.iter().filter(|other| other.reason() == code.reason());
             assert_eq!(same.count(), 1, "{code}");
-            let row = format!("| {code} | `{}` |", code.reason());
-            assert!(include_str!("../../docs/errors.md").contains(&row), "no {row}");
         }
         assert_eq!(Code::from_number(3), None);
         assert_eq!(Code::Usage.to_string(), "E0002");

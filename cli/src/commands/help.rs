@@ -4,6 +4,7 @@ mod guides;
 
 use clap::{Args, CommandFactory, Subcommand as _};
 use dagmar_common::error::Error;
+use dagmar_compiler::reference::Explanation;
 
 use super::Command;
 use crate::commands::Arguments;
@@ -12,7 +13,7 @@ use crate::failure::CommandResult;
 use crate::session::{Session, print_line, print_lines};
 
 /// The commands of `dagmar --help`, in groups.
-const GROUPS: &[(&str, &[&str])] = &[
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Write", &["init", "lint", "graph", "compile", "convert"]),
     ("Run", &["run", "wait", "cancel", "pause", "resume", "retry", "approve"]),
     ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
@@ -46,7 +47,7 @@ pub fn template() -> String {
 pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
     let text = match arguments.topic.as_deref() {
         None => Arguments::command().render_long_help().to_string(),
-        Some("exit-codes") => exit::EXIT_CODES_HELP.to_owned(),
+        Some("exit-codes") => exit::help(),
         Some("guides") => {
             session.hint("dagmar help NAME    shows one of these");
             guides::index(&guides::load()?)
@@ -64,21 +65,22 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     dagmar.build();
     let command = dagmar.find_subcommand_mut(topic).map(|it| it.render_long_help().to_string());
     let mut parts: Vec<String> = command.into_iter().collect();
-    for row in dagmar_compiler::explain(topic) {
-        let cells = row.cells.iter().filter_map(|(heading, text)| match *heading {
-            // The machine-readable name of an error code.
-            "reason" => None,
-            "meaning" => Some(format!("  {text}\n")),
-            heading => Some(format!("  {heading}: {text}\n")),
-        });
-        parts.push(format!("{topic} ({})\n{}", row.heading, cells.collect::<String>()));
-    }
+    parts.extend(dagmar_compiler::explain(topic).iter().map(|it| explanation_help(topic, it)));
     match guides.get(topic.trim_end_matches(".md")) {
         Some(guide) if parts.is_empty() => Ok(guide.clone()),
         Some(_) => Ok(format!("{}\nThe guide: dagmar help {topic}.md\n", parts.join("\n"))),
         None if parts.is_empty() => guides::sections_about(&guides, topic),
         None => Ok(parts.join("\n")),
     }
+}
+
+fn explanation_help(topic: &str, explanation: &Explanation) -> String {
+    let Explanation { context, text, details, guide } = explanation;
+    let mut help = format!("{topic} ({context})\n  {text}\n");
+    help.extend(details.iter().map(|(label, value)| format!("  {label}: {value}\n")));
+    let stem = guide.and_then(|path| path.rsplit('/').next());
+    help.extend(stem.map(|stem| format!("  See: dagmar help {stem}\n")));
+    help
 }
 
 /// Prints the output of `dagmar` without arguments.

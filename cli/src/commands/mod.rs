@@ -24,7 +24,7 @@ mod ls;
 mod metrics;
 mod pause;
 #[cfg(test)]
-mod reference_page;
+mod reference;
 mod reproduce;
 mod resume;
 mod retry;

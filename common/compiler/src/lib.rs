@@ -9,7 +9,6 @@ mod condition;
 mod configuration;
 mod convert;
 mod diagnostic;
-mod doc_tables;
 mod dynamic_section;
 mod file;
 pub mod graph_file;
@@ -17,6 +16,7 @@ mod locate;
 mod nested_pipelines;
 mod parameters;
 mod pipeline;
+pub mod reference;
 mod schedule_times;
 mod schema;
 mod source;
@@ -43,12 +43,12 @@ use diagnostic::Report;
 pub use diagnostic::{
     DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
 };
-pub use doc_tables::{DocEntry, explain};
 pub use dynamic_section::compile_section;
 pub use file::read_file;
 pub use locate::PipelineElement;
 pub use parameters::{InitialParameters, ParameterDeclarations, ParameterSources, initial_values};
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
+pub use reference::explain;
 pub use schedule_times::{
     format_fire_time, latest_fire_time, next_fire_time, next_fire_time_zoned,
 };

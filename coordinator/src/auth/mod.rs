@@ -5,7 +5,7 @@ pub(crate) mod authorize;
 pub(crate) mod caller;
 pub mod local_token;
 pub(crate) mod revocations;
-pub(crate) mod roles;
+pub mod roles;
 pub(crate) mod tls;
 
 use dagmar_common::error::{Code, Error};

@@ -10,6 +10,7 @@ use dagmar_common::error::{Code, Error, sanitize};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+pub use openapi::comment;
 use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
 use tokio_stream::StreamExt as _;
 use tonic::Status;

@@ -130,7 +130,7 @@ fn enum_schema(kind: &EnumDescriptor) -> Value {
 }
 
 /// The leading comment of a definition. `path` is its `SourceCodeInfo` location path.
-fn comment(file: &FileDescriptor, path: &[i32]) -> String {
+pub fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
     let location =
         source.and_then(|source| source.location.iter().find(|candidate| candidate.path == path));

@@ -16,7 +16,7 @@ from harness import REPOSITORY, Project, wait_until  # noqa: E402
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--update-docs", action="store_true", help="rewrite docs/python-reference.md")
+    parser.addoption("--update-docs", action="store_true", help="rewrite docs/reference/python.md")
 
 
 @pytest.fixture(scope="session")

@@ -14,11 +14,11 @@ def programs(markdown: str) -> list[str]:
 
 
 def test_reference_is_up_to_date(project: Project, request: pytest.FixtureRequest) -> None:
-    page = REPOSITORY / "docs/python-reference.md"
-    generated = project.python(REPOSITORY / "docs/site/python-reference").stdout
+    page = REPOSITORY / "docs/reference/python.md"
+    generated = project.python(SDK / "generate_reference.py").stdout
     if request.config.getoption("--update-docs"):
         page.write_text(generated, "utf-8")
-    assert page.read_text("utf-8") == generated, "run `sdk/python/check --update-docs`"
+    assert page.read_text("utf-8") == generated, "run `just generate`"
 
 
 def test_programs_in_the_guide_run(project: Project) -> None:

@@ -166,7 +166,7 @@ fn read_rows<const N: usize>(
         let entry = Field { key: field.key, value };
         let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
         let mut texts = Vec::new();
-        for name in keys.known {
+        for name in keys.names() {
             let Some(found) = fields.get(name) else {
                 let message = format!("an entry of `{}` has no `{name}`", field.key.value);
                 report.error(DiagnosticCode::MissingKey, entry.span(), message);

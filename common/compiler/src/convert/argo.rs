@@ -67,12 +67,10 @@ fn rename_override_options(conversion: &mut Conversion) {
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
-            for new in
-                key_tables::ARGO_OVERRIDE.known.iter().filter(|new| settings.get(new).is_none())
-            {
+            for new in key_tables::ARGO_OVERRIDE.names().filter(|new| settings.get(new).is_none()) {
                 let Some((key, _)) = option(settings, new) else { continue };
                 let range = key.span.start as usize..key.span.end as usize;
-                edits.push(Edit { range, replacement: (*new).to_owned() });
+                edits.push(Edit { range, replacement: new.to_owned() });
                 let lines = vec![Source::new("", old).line_and_column(key.span.start).0];
                 let text = format!("`{}` is called `{new}`", key.value);
                 conversion.translated.push(ConversionNote { lines, text });

@@ -23,7 +23,8 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         convert_python(text)
     } else if has_key(text, &["dag", "steps"]) {
         convert_pipeline(&name, text)
-    } else if has_key(text, key_tables::CONFIGURATION.known) || has_key(text, &["defaults"]) {
+    } else if has_key(text, &Vec::from_iter(key_tables::CONFIGURATION.names().chain(["defaults"])))
+    {
         convert_configuration(&name, text)
     } else if let Some(unresolved) = syntax_errors(&name, text) {
         Conversion {

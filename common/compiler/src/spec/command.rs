@@ -5,7 +5,7 @@ use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIP
 
 use super::defaults::{Defaults, names_interpreter};
 use super::field_reader::{Field, Fields};
-use super::{key_tables, notebook};
+use super::{foreign_templates, key_tables, notebook};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
@@ -179,6 +179,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 reject(scalar.span, error, report);
                 return None;
             }
+            foreign_templates::check(scalar, true, report);
             Some(TaskCommand::Script { text: scalar.text.to_owned(), shell: shell.clone() })
         }
         View::List(list) => {
@@ -188,6 +189,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 let error = match word.view() {
                     View::Scalar(scalar) if !scalar.is_null() => {
                         argv.push(scalar.text.to_owned());
+                        foreign_templates::check(scalar, false, report);
                         let subject = format!("word {} of `command`", index + 1);
                         validate_text(&subject, scalar.text, COMMAND_ARGUMENT_BYTES_MAX)
                     }

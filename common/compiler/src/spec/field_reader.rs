@@ -1,9 +1,9 @@
 //! Reading of mappings whose keys are checked against a table.
 
-use super::key_tables::{self, Keys};
+use super::key_tables::Keys;
+use super::unknown_keys::{self, Suggestion};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
-use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{List, Map, View, Yaml};
 
 /// A mapping after its keys were checked.
@@ -20,28 +20,27 @@ pub(crate) struct Field<'t> {
     pub value: Yaml<'t>,
 }
 
-/// Whether a key is an error. User annotations and keys of other engines are allowed.
-fn is_rejected(key: &str, keys: Keys) -> bool {
-    let is_foreign =
-        keys.known.contains(&"next") && key_tables::EXECUTOR_OVERRIDE_KEYS.contains(&key);
-    !key.starts_with("x-") && !is_foreign && !keys.known.contains(&key)
+/// Whether a key is an error. Keys that start with `x-` are the user's own.
+fn is_rejected(key: &str, keys: &Keys) -> bool {
+    !key.starts_with("x-") && !keys.has(key)
 }
 
 impl<'t> Fields<'t> {
     /// Reports all keys that are not allowed in `owner`.
     pub fn read(map: Map<'t>, keys: Keys, owner: &str, report: &mut Report<'_>) -> Self {
-        for (key, _) in map.iter().filter(|(key, _)| is_rejected(key.value, keys)) {
-            reject_key(key, keys, owner, report);
+        for (key, _) in map.iter().filter(|(key, _)| is_rejected(key.value, &keys)) {
+            unknown_keys::reject(key, &keys, owner, report);
         }
         Fields { map, keys }
     }
 
-    /// True if an unknown key was reported with the suggestion `name`, which then need not be
+    /// True if an unknown key was reported that probably stands for `name`, which then need not be
     /// reported as missing.
     pub fn has_misspelling_of(&self, name: &str) -> bool {
-        let suggestion_for = |key: &str| nearest(key, self.keys.known.iter().copied());
-        let mut rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
-        rejected.any(|(key, _)| suggestion_for(key.value) == Some(name))
+        let rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, &self.keys));
+        let mut suggestions =
+            rejected.filter_map(|(key, _)| Suggestion::find(key.value, &self.keys));
+        suggestions.any(|it| it.replacement() == Some(name) || it.changes_type(&self.keys))
     }
 
     /// All keys with their values, in order.
@@ -182,34 +181,4 @@ pub(crate) fn describe_value(value: Yaml<'_>) -> String {
         View::Scalar(scalar) => format!("\"{}\"", sanitize(scalar.text)),
         _ => value.kind().to_owned(),
     }
-}
-
-fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'_>) {
-    let name = key.value;
-    if keys.planned.contains(&name) {
-        let message = format!("`{name}` is not supported yet");
-        report.error(DiagnosticCode::NotImplemented, key.span, message);
-        return;
-    }
-    if keys.allows_unknown {
-        return;
-    }
-    let message = format!("unknown key `{}` in {owner}", sanitize(name));
-    let known = keys.known.iter().chain(keys.planned).copied();
-    if report.is_full() {
-        report.error(DiagnosticCode::UnknownKey, key.span, message);
-        return;
-    }
-    let is_step = keys.known.contains(&"needs");
-    let other = key_tables::OWNERS.iter().find(|(_, other)| is_step && other.known.contains(&name));
-    let help = if let Some(("task", _)) = other {
-        format!("`{name}` belongs to a task; put it into the steps of the branch")
-    } else if let Some((other, _)) = other {
-        format!("`{name}` belongs to a step of `type: {other}`")
-    } else if let Some(suggestion) = did_you_mean(name, known) {
-        suggestion
-    } else {
-        format!("keys here: {}; keys of your own begin with `x-`", keys.known.join(", "))
-    };
-    report.error(DiagnosticCode::UnknownKey, key.span, message).help(help);
 }

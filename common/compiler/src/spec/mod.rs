@@ -7,6 +7,8 @@ mod confusables;
 mod defaults;
 pub(crate) mod duration;
 pub(crate) mod field_reader;
+pub(crate) mod foreign_keys;
+mod foreign_templates;
 pub(crate) mod key_tables;
 pub(crate) mod magnus_requests;
 mod notebook;
@@ -20,6 +22,7 @@ pub(crate) mod returns;
 mod schedule;
 pub(crate) mod secrets;
 mod step;
+mod unknown_keys;
 
 use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
 use dagmar_common::plugin::Plugin;

@@ -105,7 +105,7 @@ fn is_declaration(map: Map<'_>) -> bool {
     let mut has_only_known_keys = true;
     for (key, value) in map.iter() {
         is_empty = false;
-        has_only_known_keys &= key_tables::PARAMETER.known.contains(&key.value);
+        has_only_known_keys &= key_tables::PARAMETER.has(key.value);
         if key.value == "default" || key.value == "type" && is_kind(value) {
             return true;
         }
@@ -115,12 +115,10 @@ fn is_declaration(map: Map<'_>) -> bool {
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
 fn is_misspelled(map: Map<'_>) -> bool {
-    map.iter().any(|(key, value)| {
-        match nearest(key.value, key_tables::PARAMETER.known.iter().copied()) {
-            Some("type") => is_kind(value),
-            Some("default") => true,
-            _ => false,
-        }
+    map.iter().any(|(key, value)| match nearest(key.value, key_tables::PARAMETER.names()) {
+        Some("type") => is_kind(value),
+        Some("default") => true,
+        _ => false,
     })
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             return None;
         }
     };
-    if top.iter().all(|(key, _)| key_tables::CONFIGURATION.known.contains(&key.value)) {
+    if top.iter().all(|(key, _)| key_tables::CONFIGURATION.has(key.value)) {
         let message = "this is a configuration, not a pipeline";
         let help = "give it to a run with `dagmar run PIPELINE -c FILE`";
         report.error(DiagnosticCode::WrongType, top.span, message).help(help);
@@ -193,7 +193,7 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
         if ["dag", "parameters"].contains(&name) || name.starts_with("x-") || value.has_anchor() {
             continue;
         }
-        let known = key_tables::PIPELINE.known.iter().copied().chain(["dag"]);
+        let known = key_tables::PIPELINE.names().chain(["dag"]);
         let help = match nearest(name, known) {
             Some(suggestion) if suggestion == name => "move it into `dag`".to_owned(),
             Some(suggestion) => format!("did you mean `{suggestion}`?"),

@@ -300,8 +300,8 @@ fn invalid_terminals_are_reported() {
         "steps:\n  a: {type: stub}\n  good: {type: success}\n  fine: {type: success, next: a}\n",
         &[
             "4:3 E0115 a second step of `type: success` in one section (lead both to one of them)",
-            "4:25 E0102 unknown key `next` in a terminal (keys here: type; keys of your own \
-             begin with `x-`)",
+            "4:25 E0102 unknown key `next` in a terminal (expected one of type, description; \
+             custom keys must start with `x-`)",
         ],
     );
     check(

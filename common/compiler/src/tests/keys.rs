@@ -14,15 +14,16 @@ fn check_task(keys: &str, expected: &[&str]) {
 #[test]
 fn unknown_keys_have_a_suggestion_or_a_list() {
     check_task("retrys: 3", &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
-    let keys = crate::spec::key_tables::TASK.known.join(", ");
+    let keys = crate::spec::key_tables::TASK.all().map(|key| key.name);
+    let keys = keys.collect::<Vec<_>>().join(", ");
     let expected = format!(
-        "2:19 E0102 unknown key `colour` in a task (keys here: {keys}; keys of your own begin with \
-         `x-`)"
+        "2:19 E0102 unknown key `colour` in a task (expected one of {keys}; custom keys must start \
+         with `x-`)"
     );
     check_task("colour: blue", &[&expected]);
     check_task(
         "iterate_on: x",
-        &["2:19 E0102 unknown key `iterate_on` in a task (`iterate_on` belongs to a step of \
+        &["2:19 E0102 unknown key `iterate_on` in a task (`iterate_on` belongs in a step of \
            `type: map`)"],
     );
     check_task(
@@ -289,8 +290,7 @@ fn maps_are_validated() {
             "4:17 E0130 `the list` cannot be the name of a parameter (a name has no \
              spaces, no `=`, no control characters, and at most 255 bytes)",
             "6:19 E0119 `max_parallel` wants a whole number from 1 to 4294967295, found `0`",
-            "7:5 E0102 unknown key `command` in a map (`command` belongs to a task; put it into \
-             the steps of the branch)",
+            "7:5 E0102 unknown key `command` in a map (`command` belongs in a task)",
             "9:7 E0102 unknown key `start` in a branch (did you mean `start_at`?)",
             "10:15 E0122 step `a` has no `command` (a step that does nothing is `type: stub`)",
         ],
@@ -338,8 +338,8 @@ fn parameter_declarations_are_validated() {
         "n: {defalt: 3, note: x}",
         &[
             "2:7 E0102 unknown key `defalt` in a parameter (did you mean `default`?)",
-            "2:18 E0102 unknown key `note` in a parameter (keys here: type, default, description; \
-             keys of your own begin with `x-`)",
+            "2:18 E0102 unknown key `note` in a parameter (expected one of type, default, \
+             description; custom keys must start with `x-`)",
         ],
     );
     declared("token: {type: text}", &[]);

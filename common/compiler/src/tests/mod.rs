@@ -4,6 +4,7 @@ mod composites;
 mod conditions;
 mod errors;
 mod examples;
+mod foreign;
 mod graphs;
 mod keys;
 mod python;

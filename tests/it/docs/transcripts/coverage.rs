@@ -6,11 +6,10 @@ use crate::support::docs::{Block, block, blocks, pages, read};
 use crate::support::repository;
 
 /// Files that test all blocks of one language on a page, or that generate the page.
-const WHOLE_PAGES: [(&str, &str, &str); 6] = [
+const WHOLE_PAGES: [(&str, &str, &str); 5] = [
     ("docs/argo-tutorial.md", "console", "tests/system/argo.rs"),
     ("docs/argo-tutorial.md", "python", "tests/system/argo.rs"),
-    ("docs/commands.md", "", "cli/src/commands/reference_page.rs"),
-    ("docs/python-reference.md", "python", "sdk/python/tests/test_docs.py"),
+    ("docs/reference/python.md", "python", "sdk/python/tests/test_docs.py"),
     ("docs/rust.md", "rust,no_run", "sdk/rust/src/lib.rs"),
     ("docs/sdk.md", "python", "sdk/python/tests/test_docs.py"),
 ];

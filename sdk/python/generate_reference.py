@@ -1,24 +1,25 @@
-#!/usr/bin/env python3
-"""Generates docs/python-reference.md from the SDK's signatures and docstrings.
+"""Generates docs/reference/python.md from the SDK's signatures and docstrings.
 
 Options that are also keys of a pipeline file get their descriptions from the JSON schema.
 
-    DAGMAR_BIN=BINARY docs/site/python-reference >docs/python-reference.md
+    DAGMAR_BIN=BINARY python3 sdk/python/generate_reference.py >docs/reference/python.md
 """
 
 import ast
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
-PACKAGE = Path(__file__).resolve().parents[2] / "sdk/python/src/dagmar"
+PACKAGE = Path(__file__).resolve().parent / "src/dagmar"
 
 HEADER = """\
 # Python API reference
+<!-- Generated from the docstrings of the Python package by `just generate`. Do not edit. -->
 
-This page is generated from the source of the `dagmar` package. For an introduction, see [Pipelines in Python](sdk.md) for the classes
-and [Python steps](python.md#the-step-api) for the functions.
+The classes and functions of the `dagmar` package. For an introduction, see
+[Python pipelines](../guides/python-pipelines.md) and [Python steps](../guides/python-steps.md).
 """
 
 #: The option classes, each with the schema definition that describes its keys.
@@ -108,11 +109,22 @@ def signature(name, parts, result=""):
 
 def docstring(node):
     paragraphs = (ast.get_docstring(node) or "").split("\n\n")
-    return "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+    text = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+    parts = text.split("`")
+    parts[::2] = [prose.replace("<", "&lt;") for prose in parts[::2]]
+    return "`".join(parts)
 
 
 def table_cell(text):
-    return text.replace("\n\n", " ").replace("|", "\\|").rstrip(".")
+    """Escapes `|` as an entity, because renderers disagree about a backslash in a code span."""
+
+    def code_span(match):
+        if "|" not in match[1]:
+            return match[0]
+        escaped = re.sub(r"[&<*\[]|\b_", lambda special: f"&#{ord(special[0])};", match[1])
+        return f"<code>{escaped}</code>"
+
+    return re.sub("`([^`]*)`", code_span, " ".join(text.split())).replace("|", "&#124;")
 
 
 def link(name):
@@ -130,7 +142,7 @@ def class_section(definitions, name):
     if isinstance(options, ast.Subscript):
         yield f"\nFor `options`, see {link(ast.unparse(options.slice))}.\n"
     if name in ("Pipeline", "Run", "Step"):
-        yield "\n| member | description |\n|---|---|\n"
+        yield "\n| Member | Description |\n|---|---|\n"
         yield from member_rows(cls)
 
 
@@ -146,14 +158,14 @@ def member_rows(cls):
             member = f".{node.name}"
         else:
             member = f".{node.name}({', '.join(arguments(node, skip=1))})"
-        yield f"| `{table_cell(member)}` | {table_cell(docstring(node))} |\n"
+        yield f"| {table_cell(f'`{member}`')} | {table_cell(docstring(node))} |\n"
 
 
 def options_section(cls, schema):
     base = ast.unparse(cls.bases[0])
     yield f"\n### {cls.name}\n\n{docstring(cls)}"
     yield f" Extends {link(base)}.\n" if base in OPTIONS else "\n"
-    yield "\n| option | type | description |\n|---|---|---|\n"
+    yield "\n| Option | Type | Description |\n|---|---|---|\n"
     for node, following in zip(cls.body, [*cls.body[1:], None]):
         if isinstance(node, ast.AnnAssign):
             key = node.target.id
@@ -162,17 +174,17 @@ def options_section(cls, schema):
                 text = following.value.value
             else:
                 text = schema[OPTIONS[cls.name]]["properties"][key]["description"]
-            annotation = table_cell(ast.unparse(node.annotation))
-            yield f"| `{key}` | `{annotation}` | {table_cell(text[0].upper() + text[1:])} |\n"
+            annotation = table_cell(f"`{ast.unparse(node.annotation)}`")
+            yield f"| `{key}` | {annotation} | {table_cell(text[0].upper() + text[1:])} |\n"
 
 
 def type_aliases():
-    yield "\n| type | definition |\n|---|---|\n"
+    yield "\n| Type | Definition |\n|---|---|\n"
     for block in parse(PACKAGE / "_steps.py"):
         for node in block.body if isinstance(block, ast.If) else []:
             if isinstance(node, ast.Assign) and isinstance(node.value, ast.Subscript):
                 definition = ast.unparse(node.value).replace("'", "")
-                yield f"| `{node.targets[0].id}` | `{definition}` |\n"
+                yield f"| `{node.targets[0].id}` | {table_cell(f'`{definition}`')} |\n"
 
 
 def function_section(function):
@@ -198,7 +210,7 @@ def page():
     for name in exports:
         if isinstance(definitions[name], ast.FunctionDef):
             yield from function_section(definitions[name])
-    yield "\n## Exceptions\n\n| exception | meaning |\n|---|---|\n"
+    yield "\n## Exceptions\n\n| Exception | Meaning |\n|---|---|\n"
     for name in EXCEPTIONS:
         yield f"| `{name}` | {table_cell(docstring(definitions[name]))} |\n"
 

@@ -1,0 +1,71 @@
+//! The environment variables that the CLI reads. Those of the daemons are declared with their flags.
+
+use std::fs;
+use std::path::Path;
+
+pub const VARIABLES: &[(&str, &str)] = &[
+    (
+        "DAGMAR_ADDR",
+        "The cluster that commands use, like `--on`: `HOST`, `HOST:PORT` or the name of a context. \
+         `--local` overrides it.",
+    ),
+    ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
+    ("DAGMAR_DIR", "The directory that holds local runs and artifacts, instead of `.dagmar`."),
+    (
+        "DAGMAR_CONFIGURATION_FILE",
+        "The configuration file, like `-c`. Also read with the prefixes `RUNNABLE_` and `MAGNUS_`.",
+    ),
+    (
+        "DAGMAR_PARAMETERS_FILE",
+        "The file of parameters, like `--params`. Also read with the prefixes `RUNNABLE_` and \
+         `MAGNUS_`.",
+    ),
+    (
+        "DAGMAR_PRM_name",
+        "The value of the parameter `name`. It overrides `--params`, and `-p` overrides it. Also \
+         read with the prefixes `RUNNABLE_` and `MAGNUS_`.",
+    ),
+    (
+        "DAGMAR_VAR_name",
+        "The value of `$name` in configuration files. Also read with the prefixes `RUNNABLE_` and \
+         `MAGNUS_`.",
+    ),
+    (
+        "DAGMAR_LOG",
+        "Turns on the engine's debug log on stderr: a level such as `debug`, or a filter such as \
+         `dagmar_worker=debug`.",
+    ),
+    ("DAGMAR_BIN", "The `dagmar` binary that the Python and Rust SDKs run."),
+    ("RUNNABLE_RUN_ID", "The id of a new run, like `--run-id`."),
+    ("NO_COLOR", "Turns off coloured output, unless `--color always` is given."),
+    ("PAGER", "The pager of `dagmar help`. The default is `less`."),
+    (
+        "OTEL_EXPORTER_OTLP_ENDPOINT",
+        "An OpenTelemetry collector (OTLP over HTTP) that receives each finished run as a trace.",
+    ),
+];
+
+/// Variables that Dagmar sets for itself.
+const INTERNAL: [&str; 4] =
+    ["DAGMAR_COMPLETE", "DAGMAR_PARAMETERS", "DAGMAR_RUN", super::WRITE_VARIABLE];
+
+fn sources(path: &Path) -> String {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| sources(&entry.path())).collect(),
+        Err(_) => fs::read_to_string(path).expect("read the source file"),
+    }
+}
+
+#[test]
+fn every_variable_that_the_cli_names_is_documented() {
+    let directories = ["cli/src", "common/client/src", "common/submission/src"];
+    let code = directories.map(|directory| sources(&super::repository().join(directory))).concat();
+    let is_variable = |literal: &&str| {
+        let name = literal.strip_prefix("DAGMAR_").unwrap_or_default();
+        name.ends_with(char::is_uppercase) && name.chars().all(|c| c.is_uppercase() || c == '_')
+    };
+    for variable in code.split('"').filter(is_variable) {
+        let is_documented = VARIABLES.iter().any(|(name, _)| *name == variable);
+        assert!(is_documented || INTERNAL.contains(&variable), "{variable} is not documented");
+    }
+}

@@ -1,0 +1,154 @@
+//! Warnings about the templates of other tools in commands, such as Airflow's `{{ ds }}`.
+//!
+//! Double braces are also valid in Go templates, awk and Python. So only expressions that start
+//! with a name of Airflow, Argo or GitHub Actions are reported.
+
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::SourceSpan;
+use crate::yaml::Scalar;
+
+/// Bounds the search for the closing braces.
+const TEMPLATE_BYTES_MAX: usize = 256;
+/// The maximum number of warnings for one command.
+const WARNINGS_MAX: usize = 8;
+
+/// Names of the scheduled time, each with a shell expression that gives the current time instead.
+const TIMES: &[(&str, &str)] = &[
+    ("ds next_ds", "$(date +%F)"),
+    ("ds_nodash next_ds_nodash", "$(date +%Y%m%d)"),
+    ("prev_ds yesterday_ds", "$(date -d yesterday +%F)"),
+    ("prev_ds_nodash yesterday_ds_nodash", "$(date -d yesterday +%Y%m%d)"),
+    ("tomorrow_ds macros.", "$(date -d '+1 day' +%F)"),
+    ("ts_nodash", "$(date +%Y%m%dT%H%M%S)"),
+    (
+        "ts logical_date execution_date data_interval_start data_interval_end \
+         workflow.scheduledTime workflow.creationTimestamp",
+        "$(date -Iseconds)",
+    ),
+];
+
+/// Other names with their advice; the first match counts. A name that ends with a dot is a
+/// namespace, and `NAME` stands for the member that follows it.
+const VALUES: &[(&str, &str)] = &[
+    (
+        "params. dag_run.conf. inputs.parameters. workflow.parameters. var.value. var.json.",
+        PARAMETER,
+    ),
+    ("run_id dag_run. workflow.name workflow.uid", "write `$DAGMAR_RUN` for the id of the run"),
+    ("ti.try_number task_instance.try_number", "write `$DAGMAR_ATTEMPT`"),
+    ("task.task_id ti.task_id task_instance.task_id", "write `$DAGMAR_STEP`"),
+    ("ti.xcom_pull task_instance.xcom_pull steps. tasks.", OUTPUT),
+    ("conn.", "list the credential under `secrets`, and read it as an environment variable"),
+    ("item", ITEM),
+    ("ti. task_instance. dag. workflow. inputs.artifacts.", ENVIRONMENT),
+];
+
+/// The same for `${{ … }}` of GitHub Actions.
+const ACTIONS_VALUES: &[(&str, &str)] = &[
+    ("inputs. vars. github.event.inputs.", PARAMETER),
+    ("secrets.", "add `secrets: [NAME]` to the step and write `$NAME`"),
+    ("env.", "write `$NAME`"),
+    ("matrix.", ITEM),
+    ("needs. steps.", OUTPUT),
+    ("github.run_id", "write `$DAGMAR_RUN` for the id of the run"),
+    ("github. runner. job.", ENVIRONMENT),
+];
+
+const PARAMETER: &str = "declare `NAME` under `parameters` and write `$NAME`";
+const OUTPUT: &str =
+    "the outputs of upstream steps are variables: with `returns: [rows]` there, write `$rows` here";
+const ITEM: &str = "in a map with `iterate_as: item`, write `$item`";
+const ENVIRONMENT: &str = "`dagmar help step-environment` lists the variables that a step can read";
+
+/// Warns about the templates in a script, or in one argument of a command that has no shell.
+pub(super) fn check(scalar: Scalar<'_>, has_shell: bool, report: &mut Report<'_>) {
+    if !scalar.text.contains("{{") {
+        return;
+    }
+    for (template, mut help) in scalar.text.lines().flat_map(templates).take(WARNINGS_MAX) {
+        if !has_shell {
+            help += "; `command` must be a string for a shell to expand variables";
+        }
+        // Escapes and folded lines make the value differ from its source.
+        let start = scalar.span.start as usize;
+        let written = report.source.text.get(start..scalar.span.end as usize);
+        let offset = written.and_then(|written| written.find(template)).map(|at| start + at);
+        let span = offset.map_or(scalar.span, |at| SourceSpan::new(at..at + template.len()));
+        let message =
+            format!("`{}` is not expanded: commands are not templates", sanitize(template));
+        report.warning(DiagnosticCode::ForeignTemplate, span, message).help(help);
+    }
+}
+
+/// The templates in a line, each with its advice.
+fn templates(line: &str) -> impl Iterator<Item = (&str, String)> {
+    let escapes_from = python_format_start(line).unwrap_or(line.len());
+    line[..escapes_from].match_indices("{{").filter_map(move |(open, _)| {
+        let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
+        let close = open + pairs.position(|pair| pair == b"}}")?;
+        let expression = line[open + 2..close].trim_start_matches('-').trim();
+        let before = &line[..open];
+        if is_sed_pattern(before) {
+            return None;
+        }
+        if before.ends_with('$')
+            && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
+        {
+            return Some((&line[open - 1..close + 2], advice));
+        }
+        let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
+        Some((&line[open..close + 2], advice))
+    })
+}
+
+/// The offset from which `{{` may be an escaped brace in a Python format string.
+fn python_format_start(line: &str) -> Option<usize> {
+    if line.contains(".format(") {
+        return Some(0);
+    }
+    line.match_indices('f').map(|(at, _)| at).find(|at| {
+        (*at == 0 || line[..*at].ends_with([' ', '(', '=', ',']))
+            && line[at + 1..].trim_start_matches('\\').starts_with(['"', '\''])
+    })
+}
+
+/// True after the `s/` of sed, with which a command fills in a template itself.
+fn is_sed_pattern(before: &str) -> bool {
+    let command = before.strip_suffix(['/', '|', '#']).and_then(|rest| rest.strip_suffix('s'));
+    command.is_some_and(|rest| rest.ends_with([' ', '"', '\'', ';']))
+}
+
+fn time_advice(expression: &str) -> Option<String> {
+    let (_, now) = TIMES.iter().find(|(names, _)| strip_name(names, expression).is_some())?;
+    Some(format!(
+        "no variable holds the scheduled time; use the clock, as in `{now}`, or declare a \
+         parameter such as `day` and write `$day`"
+    ))
+}
+
+fn value_advice(table: &[(&str, &str)], expression: &str) -> Option<String> {
+    table.iter().find_map(|(names, advice)| {
+        let rest = strip_name(names, expression)?;
+        let member = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
+        // `get` is the method of a dictionary, not a member.
+        let is_member = !member.is_empty() && member != "get";
+        Some(advice.replace("NAME", if is_member { member } else { "NAME" }))
+    })
+}
+
+/// If the expression starts with one of the names, returns the rest of it.
+fn strip_name<'e>(names: &str, expression: &'e str) -> Option<&'e str> {
+    names.split(' ').find_map(|name| match name.strip_suffix('.') {
+        Some(namespace) => {
+            let rest = expression.strip_prefix(namespace)?;
+            [".", "['", "[\""].iter().find_map(|access| rest.strip_prefix(access))
+        }
+        None => {
+            let rest = expression.strip_prefix(name)?;
+            // Unlike an assignment or an increment in awk.
+            let continues =
+                [".", "(", "|", " |", " + ", " - "].iter().any(|it| rest.starts_with(it));
+            (rest.is_empty() || continues).then_some(rest)
+        }
+    })
+}

@@ -1,0 +1,924 @@
+//! The keys of pipeline files.
+
+use super::ValueType::{
+    self, Any, Boolean, Duration, Either, Integer, List, Mapping, Named, Null, Number, OneOf,
+    PositiveInteger, Size, Steps, Text,
+};
+use super::{Key, Keys, key};
+
+/// The table of each step type.
+pub const STEP_TABLES: &[Keys] =
+    &[TASK, MAP, PARALLEL, CONDITIONAL, LOOP, USE, FILE, APPROVAL, STUB, TERMINAL];
+
+/// The tables of the mappings that are values of other keys.
+pub const NESTED_TABLES: &[Keys] =
+    &[SECTION, PARAMETER, SCHEDULE, SECRETS, RETRY, BACKOFF, RESOURCES, CATALOG, RETURN, PYTHON];
+
+/// All tables of pipeline files, in the order of the reference.
+pub fn pipeline_tables() -> impl Iterator<Item = &'static Keys> {
+    [&PIPELINE, &STEP].into_iter().chain(STEP_TABLES).chain(NESTED_TABLES)
+}
+
+pub(crate) const TYPES: &[&str] = &[
+    "task",
+    "map",
+    "parallel",
+    "conditional",
+    "loop",
+    "section",
+    "dag",
+    "approval",
+    "stub",
+    "success",
+    "fail",
+];
+
+pub(crate) const PLANNED_COMMAND_TYPES: &[&str] = &["container", "torch"];
+
+const PLANNED_STEP_KEYS: &[&str] =
+    &["slots", "context_path", "data_folder", "output_parameters_file", "stream_end_type"];
+
+/// The keys of a step whose type is invalid: only links to other steps are read.
+pub(crate) const UNSUPPORTED_STEP: Keys = STUB;
+
+const SHELL: ValueType = Either(&[OneOf(&["sh", "bash", "sh-last-line"]), List(&Text)]);
+pub(super) const COMMAND: ValueType = Either(&[Text, List(&Text)]);
+pub(super) const RETURNS: ValueType = List(&Either(&[Text, Mapping(&RETURN)]));
+
+pub const PIPELINE: Keys = Keys {
+    own: &[
+        key("name", Text, "The name of the pipeline, recorded with each run."),
+        key("description", Text, "A description of what the pipeline does."),
+        key(
+            "steps",
+            Steps,
+            "The steps of the pipeline, by name. A name has at most 255 bytes and cannot contain \
+             `.`, `%` or control characters.",
+        )
+        .required()
+        .guide("guides/control-flow"),
+        key(
+            "start_at",
+            Text,
+            "The name of the first step. Without it, every step that has no dependencies starts \
+             immediately.",
+        )
+        .guide("guides/control-flow"),
+        key(
+            "parameters",
+            Named(&Either(&[Any, Mapping(&PARAMETER)])),
+            "The inputs of a run, each with a default value or a declaration. Override them with \
+             `dagmar run -p NAME=VALUE`.",
+        )
+        .guide("guides/parameters"),
+        key(
+            "schedule",
+            Either(&[Text, Mapping(&SCHEDULE)]),
+            "A cron expression that triggers runs, such as `0 6 * * MON-FRI`. It takes effect \
+             once you register it with `dagmar schedule`.",
+        )
+        .guide("guides/schedules"),
+        key(
+            "time_limit",
+            Duration,
+            "The timeout of the whole run. Time during which the run is interrupted does not \
+             count.",
+        )
+        .aliases(&["max_time"])
+        .guide("guides/retries"),
+        key(
+            "fail_fast",
+            Boolean,
+            "On the first unhandled failure, cancel the running steps and skip the rest.",
+        )
+        .default("`false`")
+        .guide("guides/control-flow"),
+        key(
+            "sections",
+            Named(&Mapping(&SECTION)),
+            "Reusable groups of steps, which steps of `type: section` run by name.",
+        )
+        .guide("guides/control-flow"),
+        key("secrets", Mapping(&SECRETS), "The provider from which tasks get their secrets.")
+            .default("`{type: env}`")
+            .guide("guides/secrets"),
+        key(
+            "env",
+            Named(&Text),
+            "Environment variables for all tasks. A task's own `env` adds to them and takes \
+             precedence.",
+        )
+        .guide("reference/step-environment"),
+        key("working_dir", Text, "The default working directory of all tasks."),
+        key("container", Either(&[Text, Null]), "The default container image of all tasks.")
+            .guide("guides/containers"),
+        key("shell", SHELL, "The default shell of all tasks.").default("`sh`"),
+        key(
+            "python",
+            Either(&[Text, Mapping(&PYTHON)]),
+            "The default Python interpreter or managed environment of all tasks.",
+        )
+        .guide("guides/python-steps"),
+        key(
+            "warm",
+            Either(&[Boolean, List(&Text)]),
+            "The default of `warm` for all Python functions.",
+        )
+        .default("`true`")
+        .guide("guides/python-steps"),
+        key(
+            "import_as",
+            Either(&[Text, List(&Text)]),
+            "The default of `import_as` for all Python functions. Under `dag`, it is `[magnus, \
+             runnable]` unless you set it.",
+        )
+        .guide("get-started/from-magnus"),
+    ],
+    planned: &[
+        "catalog",
+        "mutex",
+        "slots",
+        "priority",
+        "requires",
+        "resources",
+        "retry",
+        "overrides",
+        "executor",
+        "run_log_store",
+        "experiment_tracker",
+    ],
+    ..Keys::new(
+        "pipeline",
+        "Pipeline",
+        "The top level of a pipeline file. As in Magnus and runnable, these keys can also be \
+         nested under a single key `dag`.",
+    )
+};
+
+const DESCRIPTION: Key = key(
+    "description",
+    Text,
+    "A description of the step, shown by `dagmar show` and in the web UI.",
+);
+
+pub const STEP: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    own: &[
+        key(
+            "type",
+            Text,
+            "The step type: `task`, `map`, `parallel`, `conditional`, `loop`, `section`, `dag`, \
+             `approval`, `stub`, `success` or `fail`.",
+        )
+        .default("`task`"),
+        DESCRIPTION,
+        key(
+            "needs",
+            List(&Text),
+            "The dependencies of the step: upstream steps that must succeed first. If one of them \
+             fails or is skipped, this step is skipped.",
+        ),
+        key(
+            "next",
+            Text,
+            "The step to run after this one succeeds. `success` and `fail` are always valid \
+             targets.",
+        ),
+        key(
+            "on_failure",
+            Text,
+            "The step to run if this one fails after all its attempts. The failure then counts as \
+             handled, and does not fail the run.",
+        ),
+        key(
+            "when",
+            Text,
+            "A condition in CEL, such as `params.rows > 0`; the step is skipped if it is false. \
+             With `failure()` or `always()`, the step runs last, as an error handler or for \
+             cleanup.",
+        )
+        .guide("reference/expressions"),
+        key("enabled", Boolean, "Set to `false` to skip the step.").default("`true`"),
+        key(
+            "overrides",
+            Any,
+            "Selects one of the named `overrides` of an executor in the configuration file, such \
+             as `{argo: large}`. Entries for other executors are ignored.",
+        )
+        .guide("reference/configuration"),
+        key("executor_config", Any, "Accepted for compatibility with Magnus, and ignored.")
+            .guide("get-started/from-magnus"),
+    ],
+    ..Keys::new(
+        "step",
+        "Steps",
+        "The keys that all step types have, except `success` and `fail`. Connect a step either \
+         with `needs`, or with `next` and `on_failure`.",
+    )
+};
+
+pub const TASK: Keys = Keys {
+    types: &["task"],
+    base: Some(&STEP),
+    own: &[
+        key(
+            "command",
+            COMMAND,
+            "A shell script, or a list with a program and its arguments to run without a shell. \
+             For other command types, a function (`module.function`), a lambda or the path of a \
+             notebook.",
+        )
+        .required(),
+        key(
+            "command_type",
+            OneOf(&["shell", "python", "notebook", "python-lambda", "async-python"]),
+            "How `command` is run. Under `dag`, a command of the form `module.function` defaults \
+             to `python`.",
+        )
+        .default("`shell`")
+        .guide("guides/python-steps"),
+        key(
+            "shell",
+            SHELL,
+            "The shell that runs `command`: `sh -e`, `bash -eo pipefail`, or `sh` with only the \
+             last line's exit code. A list such as `[zsh, -ec]` selects another shell.",
+        )
+        .default("`sh`"),
+        key(
+            "env",
+            Named(&Text),
+            "Environment variables. Values are used literally, and take precedence over inherited \
+             variables and parameters.",
+        )
+        .guide("reference/step-environment"),
+        key(
+            "working_dir",
+            Text,
+            "The working directory, relative to the directory of `dagmar run`. On a cluster, it \
+             must be inside the project.",
+        ),
+        key(
+            "container",
+            Either(&[Text, Null]),
+            "The container image in which the command runs, with Docker or Podman. `false` turns \
+             off the pipeline's default image.",
+        )
+        .guide("guides/containers"),
+        key(
+            "secrets",
+            List(&Text),
+            "The names of the secrets that the step receives as environment variables. Their \
+             values are masked in logs and outputs.",
+        )
+        .guide("guides/secrets"),
+        key(
+            "returns",
+            RETURNS,
+            "The names of the step's outputs: the return values of a function, or variables of a \
+             script or notebook. Downstream steps receive them as parameters.",
+        )
+        .guide("guides/parameters"),
+        key(
+            "catalog",
+            Mapping(&CATALOG),
+            "The artifacts of the step: files that it stores in the catalog, and files of \
+             upstream steps that it needs.",
+        )
+        .guide("guides/artifacts"),
+        key(
+            "retry",
+            Either(&[PositiveInteger, Mapping(&RETRY)]),
+            "Automatic retries: the maximum number of attempts including the first (at most 100), \
+             or a retry policy with `max_attempts`, `backoff` and `on`.",
+        )
+        .default("`1`")
+        .guide("guides/retries"),
+        key("max_attempts", PositiveInteger, "Shorthand for `max_attempts` in `retry`.")
+            .default("`1`")
+            .guide("guides/retries"),
+        key(
+            "timeout",
+            Duration,
+            "The time limit of each attempt. When it expires, the step's processes get SIGTERM, \
+             and SIGKILL ten seconds later.",
+        )
+        .aliases(&["max_time"])
+        .guide("guides/retries"),
+        key(
+            "idempotent",
+            Boolean,
+            "Set to `false` for at-most-once execution: if its worker is lost, the step fails \
+             instead of running again. `retry` still applies to ordinary failures.",
+        )
+        .default("`true`")
+        .guide("guides/retries"),
+        key(
+            "exclusive",
+            Boolean,
+            "Never start an attempt while an earlier attempt of this step may still be running, \
+             even on an unreachable worker.",
+        )
+        .default("`false`")
+        .guide("guides/retries"),
+        key(
+            "keep",
+            List(&Text),
+            "Checkpoints: files and directories that are saved while the step runs and restored \
+             for its next attempt, such as `[ckpt/]`.",
+        )
+        .guide("guides/checkpoints"),
+        key(
+            "cache",
+            Boolean,
+            "Reuse the outputs and artifacts of an earlier run instead of running the step, if \
+             its command, code and inputs are unchanged.",
+        )
+        .default("`false`")
+        .guide("guides/caching"),
+        key(
+            "reads",
+            List(&Text),
+            "Patterns of project files that the command reads without naming them, such as \
+             `[\"sql/**\"]`. A change to one invalidates cached results.",
+        )
+        .guide("guides/caching"),
+        key(
+            "varies",
+            List(&Text),
+            "Outputs and artifacts that differ in every run, such as timestamps. `dagmar \
+             reproduce` and `dagmar diff` do not compare them.",
+        )
+        .guide("guides/reproducibility"),
+        key(
+            "resources",
+            Mapping(&RESOURCES),
+            "The CPUs, memory, GPUs and custom resources that the step reserves on its worker.",
+        )
+        .default("`{cpus: 1}`")
+        .guide("guides/resources"),
+        key(
+            "requires",
+            Named(&Text),
+            "Labels that the worker must have, such as `{zone: a}`, like a node selector. Local \
+             runs ignore them.",
+        )
+        .guide("guides/resources"),
+        key(
+            "priority",
+            Integer,
+            "The scheduling priority, from -1000000 to 1000000. Queued steps with a higher \
+             priority start first.",
+        )
+        .default("`0`")
+        .guide("guides/resources"),
+        key(
+            "mutex",
+            Text,
+            "The name of a lock. Only one step with this name runs at a time, across all runs of \
+             a directory or cluster. Implies `exclusive`.",
+        )
+        .guide("guides/resources"),
+        key(
+            "python",
+            Either(&[Text, Mapping(&PYTHON)]),
+            "The interpreter or virtual environment directory of a Python function, or a managed \
+             environment that Dagmar builds. `false` turns off the pipeline's default.",
+        )
+        .guide("guides/python-steps"),
+        key(
+            "warm",
+            Either(&[Boolean, List(&Text)]),
+            "Start a Python function by forking an interpreter that has already imported its \
+             packages. A list names more modules to preload, and `false` starts a new \
+             interpreter.",
+        )
+        .default("`true`")
+        .guide("guides/python-steps"),
+        key(
+            "import_as",
+            Either(&[Text, List(&Text)]),
+            "Additional module names under which Python code can import the `dagmar` package, \
+             such as `magnus`.",
+        )
+        .guide("get-started/from-magnus"),
+        key(
+            "notebook_output_path",
+            Text,
+            "The path of the executed notebook, which is stored as an artifact.",
+        )
+        .default("`NAME_out.ipynb`")
+        .guide("guides/python-steps"),
+        key(
+            "output_cell_tag",
+            Text,
+            "The tag of the notebook cell that prints a dictionary of outputs.",
+        )
+        .default("`magnus_output`")
+        .guide("guides/python-steps"),
+        key(
+            "optional_ploomber_args",
+            Any,
+            "Accepted for compatibility with Magnus and runnable, and ignored.",
+        )
+        .guide("get-started/from-magnus"),
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new("task", "Task", "Runs a shell command, a program, a Python function or a notebook.")
+};
+
+const FAIL_FAST: Key = key(
+    "fail_fast",
+    Boolean,
+    "On the first unhandled failure inside this step, cancel its running steps and skip the rest.",
+)
+.default("`false`")
+.guide("guides/control-flow");
+
+const WITH: Key = key(
+    "with",
+    Named(&Any),
+    "Parameters for the nested steps. The value `$name` refers to another parameter, and `$$name` \
+     is the literal text `$name`.",
+)
+.guide("guides/parameters");
+
+pub const MAP: Keys = Keys {
+    guide: Some("guides/maps"),
+    types: &["map"],
+    base: Some(&STEP),
+    own: &[
+        key(
+            "iterate_on",
+            Text,
+            "The parameter that holds the list. It can be the output of an upstream step.",
+        )
+        .required(),
+        key("iterate_as", Text, "The parameter in which the steps receive their item.").required(),
+        key(
+            "index_as",
+            Text,
+            "The parameter in which the steps receive the index of their item, starting at 0.",
+        ),
+        key("branch", Mapping(&SECTION), "The steps to run for each item.").required(),
+        key(
+            "max_parallel",
+            PositiveInteger,
+            "The concurrency limit: the maximum number of items that run at the same time.",
+        )
+        .default("unlimited"),
+        key(
+            "reducer",
+            Text,
+            "Fan-in: a Python function that reduces each collected list to one value, such as \
+             `max`, `statistics.mean`, `module.function` or a lambda.",
+        ),
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new(
+        "map",
+        "Map",
+        "Fan-out: runs a group of steps for each item of a list, in parallel. Each output of the \
+         items is collected into a list.",
+    )
+};
+
+pub const PARALLEL: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["parallel"],
+    base: Some(&STEP),
+    own: &[
+        key(
+            "branches",
+            Named(&Mapping(&SECTION)),
+            "The steps of each branch, by the name of the branch.",
+        )
+        .required(),
+        key(
+            "max_parallel",
+            PositiveInteger,
+            "The concurrency limit: the maximum number of branches that run at the same time.",
+        )
+        .default("unlimited"),
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new("parallel", "Parallel", "Runs several named groups of steps at the same time.")
+};
+
+pub const CONDITIONAL: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["conditional"],
+    base: Some(&STEP),
+    own: &[
+        key("parameter", Text, "The parameter whose value selects the branch.").required(),
+        key("branches", Named(&Mapping(&SECTION)), "The steps to run for each value.").required(),
+        key(
+            "default",
+            Either(&[Mapping(&SECTION), Null]),
+            "The steps to run if no branch matches. Without it, the step fails in that case.",
+        ),
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new(
+        "conditional",
+        "Conditional",
+        "Branching: runs the one group of steps that the value of a parameter selects, like a \
+         switch statement.",
+    )
+};
+
+pub const LOOP: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["loop"],
+    base: Some(&STEP),
+    own: &[
+        key("branch", Mapping(&SECTION), "The steps of each iteration.").required(),
+        key(
+            "max_iterations",
+            PositiveInteger,
+            "The maximum number of iterations, at most 100000. A loop that reaches it succeeds.",
+        )
+        .required(),
+        key(
+            "break_on",
+            Text,
+            "The parameter that ends the loop if it is `true` after an iteration.",
+        ),
+        key(
+            "index_as",
+            Text,
+            "The parameter in which the steps receive the number of the iteration, starting at 0.",
+        ),
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new(
+        "loop",
+        "Loop",
+        "Repeats a group of steps until a parameter is true. Each iteration sees the outputs of \
+         the earlier ones.",
+    )
+};
+
+pub const USE: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["section"],
+    base: Some(&STEP),
+    own: &[
+        key("use", Text, "The name of an entry in the pipeline's `sections`."),
+        key(
+            "from",
+            Text,
+            "The parameter that holds a dynamically generated pipeline, as an object or as YAML \
+             text of at most 64 KiB.",
+        ),
+        WITH,
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new(
+        "use",
+        "Section",
+        "Runs a reusable group of steps, or steps that an upstream step generates. Set either \
+         `use` or `from`.",
+    )
+};
+
+pub const FILE: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["dag"],
+    base: Some(&STEP),
+    own: &[
+        key(
+            "dag_definition",
+            Text,
+            "The path of the pipeline file, relative to this file or to the current directory.",
+        )
+        .required(),
+        WITH,
+        FAIL_FAST,
+    ],
+    planned: PLANNED_STEP_KEYS,
+    ..Keys::new(
+        "file",
+        "Nested pipeline",
+        "Runs another pipeline file as a sub-pipeline. The parameters that it declares become \
+         parameters of the run.",
+    )
+};
+
+pub const APPROVAL: Keys = Keys {
+    guide: Some("guides/approvals"),
+    types: &["approval"],
+    base: Some(&STEP),
+    own: &[key("message", Text, "The question that the approver sees.")],
+    ..Keys::new(
+        "approval",
+        "Approval",
+        "A manual gate: waits until a person approves or refuses it with `dagmar approve`. A \
+         refusal fails the step.",
+    )
+};
+
+pub const STUB: Keys = Keys {
+    types: &["stub"],
+    base: Some(&STEP),
+    allows_unknown: true,
+    ..Keys::new(
+        "stub",
+        "Stub",
+        "A placeholder that does nothing and succeeds, also written `type: as-is`. It ignores all \
+         other keys, so you can turn any step into a stub by changing its type.",
+    )
+};
+
+pub const TERMINAL: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    types: &["success", "fail"],
+    own: &[
+        key("type", OneOf(&["success", "fail"]), "The result that this step stands for.")
+            .required(),
+        DESCRIPTION,
+    ],
+    ..Keys::new(
+        "terminal",
+        "Success and fail",
+        "The end of a chain of `next` and `on_failure`. Reaching `fail` fails the pipeline or \
+         branch. Both exist implicitly, so declaring them is optional.",
+    )
+};
+
+pub const SECTION: Keys = Keys {
+    guide: Some("guides/control-flow"),
+    own: &[
+        key("steps", Steps, "The steps of the branch, by name.").required(),
+        key(
+            "start_at",
+            Text,
+            "The name of the first step. Without it, every step that has no dependencies starts \
+             immediately.",
+        ),
+        key("time_limit", Duration, "An upper limit for the `timeout` of each task in the branch.")
+            .aliases(&["max_time"])
+            .guide("guides/retries"),
+        key(
+            "fail_fast",
+            Boolean,
+            "On the first unhandled failure in the branch, cancel its running steps and skip the \
+             rest.",
+        )
+        .default("`false`"),
+        key("name", Text, "A label for readers of the file. It has no effect."),
+        key("description", Text, "A note for readers of the file. It has no effect."),
+    ],
+    ..Keys::new(
+        "section",
+        "Branch",
+        "A group of steps inside another step, or an entry of `sections`.",
+    )
+};
+
+pub const PARAMETER: Keys = Keys {
+    guide: Some("guides/parameters"),
+    own: &[
+        key(
+            "type",
+            Text,
+            "The type against which values are validated: `any`, `boolean`, `integer`, `number`, \
+             `text`, `list` or `object`. `bool`, `int`, `float`, `string`, `str`, `array` and \
+             `dict` are accepted too.",
+        )
+        .default("the type of `default`"),
+        key(
+            "default",
+            Any,
+            "The value to use if the run sets none. A parameter without a default is required.",
+        ),
+        key("description", Text, "A description of the parameter."),
+    ],
+    ..Keys::new(
+        "parameter",
+        "Parameter",
+        "The declaration of an entry in `parameters`. A plain value is shorthand for `{default: \
+         VALUE}`.",
+    )
+};
+
+pub const SCHEDULE: Keys = Keys {
+    guide: Some("guides/schedules"),
+    own: &[
+        key(
+            "cron",
+            Text,
+            "A cron expression with five fields (minute, hour, day of month, month, day of week), \
+             or `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`.",
+        )
+        .required(),
+        key("time_zone", Text, "An IANA time zone, such as `Europe/Oslo` or `UTC`.")
+            .default("the machine's"),
+    ],
+    ..Keys::new("schedule", "Schedule", "The long form of `schedule`, with a time zone.")
+};
+
+pub const SECRETS: Keys = Keys {
+    guide: Some("guides/secrets"),
+    own: &[
+        key(
+            "type",
+            Text,
+            "The provider: `env` (environment variables), `dotenv` (a file of `NAME=value` \
+             lines), `files` (one file per secret), `command`, `aws-secrets-manager`, or \
+             `exec:NAME` for a plugin.",
+        )
+        .required(),
+        key(
+            "prefix",
+            Text,
+            "For `env` and `aws-secrets-manager`: a prefix added to the name of each secret for \
+             the lookup.",
+        ),
+        key("suffix", Text, "For `env`: a suffix added to the name of each secret for the lookup."),
+        key(
+            "location",
+            Text,
+            "For `dotenv`: the file, by default `.env`. For `files`: the directory, by default \
+             systemd's credentials directory or `/run/secrets`. For `aws-secrets-manager`: one \
+             secret that holds all the others as a JSON object.",
+        ),
+        key(
+            "command",
+            Text,
+            "Required for `command`: a shell command that prints the secret named in \
+             `$DAGMAR_SECRET`.",
+        ),
+        key("region", Text, "For `aws-secrets-manager`: the AWS region."),
+        key(
+            "config",
+            Named(&Any),
+            "The options above as a nested mapping, as Magnus and runnable write them.",
+        ),
+    ],
+    ..Keys::new(
+        "source",
+        "Secret provider",
+        "The value of `secrets` at the top level of a pipeline or in a configuration file. \
+         Secrets are looked up on the machine that runs the step.",
+    )
+};
+
+pub const RETRY: Keys = Keys {
+    guide: Some("guides/retries"),
+    own: &[
+        key(
+            "max_attempts",
+            PositiveInteger,
+            "The maximum number of attempts including the first, at most 100.",
+        )
+        .default("`1`"),
+        key(
+            "backoff",
+            Either(&[Duration, Mapping(&BACKOFF)]),
+            "The retry delay, with exponential backoff: it doubles after each attempt, up to 5 \
+             minutes.",
+        )
+        .default("no delay"),
+        key(
+            "on",
+            List(&PositiveInteger),
+            "Retry only after these exit codes, such as `[75, 111]`.",
+        )
+        .default("any failure"),
+    ],
+    ..Keys::new(
+        "retry",
+        "Retry policy",
+        "The long form of a task's `retry`. An attempt that is lost with its worker does not \
+         count towards the limit.",
+    )
+};
+
+pub const BACKOFF: Keys = Keys {
+    guide: Some("guides/retries"),
+    own: &[
+        key(
+            "first",
+            Duration,
+            "The delay before the second attempt. It doubles after each further attempt.",
+        )
+        .required(),
+        key("most", Duration, "The maximum delay.").default("`5m`, or `first` if longer"),
+    ],
+    ..Keys::new("backoff", "Backoff", "The long form of `backoff`, with a maximum delay.")
+};
+
+pub const RESOURCES: Keys = Keys {
+    guide: Some("guides/resources"),
+    own: &[
+        key("cpus", Number, "The number of CPUs to reserve, at least 0.001.").default("`1`"),
+        key(
+            "memory",
+            Size,
+            "The memory to reserve, such as `4GB`. It is used for scheduling, and enforced as a \
+             limit in containers.",
+        ),
+        key(
+            "gpus",
+            Integer,
+            "The number of GPUs to reserve. The step finds its devices in `CUDA_VISIBLE_DEVICES`.",
+        )
+        .default("`0`"),
+    ],
+    allows_unknown: true,
+    ..Keys::new(
+        "resources",
+        "Resources",
+        "The value of a task's `resources`. Any other key is a custom resource with an integer \
+         amount, such as `licences: 1`, which workers offer with `--resource`.",
+    )
+};
+
+pub const CATALOG: Keys = Keys {
+    guide: Some("guides/artifacts"),
+    own: &[
+        key(
+            "put",
+            List(&Text),
+            "The output artifacts: files to store in the catalog when the step ends.",
+        ),
+        key(
+            "get",
+            List(&Text),
+            "The input artifacts: files of upstream steps to fetch before the step starts.",
+        ),
+        key("optional", Boolean, "Do not fail the step if an entry matches no files.")
+            .default("`false`"),
+        key(
+            "store_copy",
+            Boolean,
+            "Set to `false` to record only the hash of each file, without copying it to the \
+             catalog.",
+        )
+        .default("`true`"),
+        key(
+            "compute_data_folder",
+            Text,
+            "A directory to which the entries of `get` and `put` are relative.",
+        ),
+    ],
+    ..Keys::new(
+        "catalog",
+        "Catalog",
+        "The value of a task's `catalog`. Entries are files, directories or glob patterns, \
+         relative to the step's working directory.",
+    )
+};
+
+pub const RETURN: Keys = Keys {
+    guide: Some("guides/parameters"),
+    own: &[
+        key("name", Text, "The name of the output.").required(),
+        key(
+            "kind",
+            OneOf(&["json", "object", "metric"]),
+            "How the value is stored: as JSON, as a pickled Python object in the catalog, or as a \
+             metric.",
+        )
+        .default("`json`")
+        .guide("guides/python-steps"),
+        key(
+            "type",
+            Text,
+            "The type of the value, with the same names as for a parameter. Not allowed with \
+             `kind: object`.",
+        )
+        .default("`any`"),
+    ],
+    ..Keys::new("return", "Output", "The long form of an entry in a task's `returns`.")
+};
+
+pub const PYTHON: Keys = Keys {
+    guide: Some("guides/python-steps"),
+    own: &[
+        key("version", Text, "The Python version, such as `\"3.12\"`.")
+            .default("that of `python3`"),
+        key(
+            "requirements",
+            Either(&[Text, List(&Text)]),
+            "The dependencies to install: the path of a requirements file, or a list of packages.",
+        ),
+        key(
+            "lockfile",
+            Text,
+            "A file that pins every package, as written by `pip freeze` or `uv pip compile`. \
+             Cannot be combined with `requirements`.",
+        ),
+    ],
+    ..Keys::new(
+        "python",
+        "Python environment",
+        "The long form of `python`: a virtual environment that each worker builds once and \
+         reuses. Tasks in containers use the Python of their image instead.",
+    )
+};
