@@ -1,6 +1,6 @@
 //! The pages about commands and daemons, from their clap definitions.
 
-use clap::{Arg, Command, CommandFactory, Id};
+use clap::{Arg, Command, CommandFactory};
 use dagmar_daemon::config;
 
 use super::markdown::{Page, anchor, code_list, join, sentence};
@@ -101,22 +101,27 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     page.usage(&usage.join("\n"));
     let parent = find(dagmar, &path[..path.len() - 1]);
-    let inherited = parent.get_arguments().filter(|it| it.is_global_set()).map(Arg::get_id);
+    let inherited = parent.get_arguments().filter(|it| it.is_global_set());
     options(page, command, &inherited.collect::<Vec<_>>());
 }
 
 /// Lists the arguments of a command, except the global ones that its parent has.
-fn options(page: &mut Page, command: &Command, inherited: &[&Id]) {
+fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
     let has_file = command.get_arguments().any(|it| it.get_id() == config::ARGUMENT);
     let arguments = command
         .get_arguments()
         .filter(|it| !it.is_hide_set() && !it.is_hide_long_help_set())
-        .filter(|it| !it.is_global_set() || !inherited.contains(&it.get_id()));
+        .filter(|it| !inherited.iter().any(|global| is_same(global, it)));
     let rows = arguments.map(|argument| {
         let key = argument.get_long().filter(|_| has_file && argument.get_id() != config::ARGUMENT);
         [names(argument), code_list(key.map(|key| key.replace('-', "_"))), description(argument)]
     });
     page.table(["Option", "Key in the file", "Description"], rows);
+}
+
+/// A command can redefine a global option, as the worker does with `--token-file`.
+fn is_same(a: &Arg, b: &Arg) -> bool {
+    a.get_id() == b.get_id() && a.get_help() == b.get_help()
 }
 
 fn names(argument: &Arg) -> String {

@@ -4,7 +4,7 @@ use dagmar_compiler::reference::{
     CONFIGURATION_TABLES, FOREIGN_KEYS, Key, Keys, Presence, pipeline_tables,
 };
 
-use super::markdown::{Page, code_list, escape, join, link};
+use super::markdown::{Page, anchor, code_list, escape, join, link};
 use super::variables::VARIABLES;
 
 const SOURCE: &str = "common/compiler/src/spec/key_tables";
@@ -13,7 +13,8 @@ const PIPELINE_INTRODUCTION: &str = "\
 A pipeline is a YAML file with the keys on this page. `dagmar lint FILE` checks a file, `dagmar help KEY` explains
 a key, and `dagmar compile --schema` prints a JSON Schema for completion in editors.
 
-- Unknown keys are errors. Keys that start with `x-` are ignored, so you can use them for notes and YAML anchors.
+- Unknown keys are errors, unless they start with `x-`. Use such keys for notes and YAML anchors. A program that
+  generates YAML can start a mapping with `x-written-at: FILE:LINE`, so that errors point to its own source.
 - A **duration** is a number with a unit: `500ms`, `90s`, `5m`, `2h` or `1d`. A bare number means seconds, and the
   maximum is 366 days.
 - A **size** is a number with a unit: `MB`, `GB` or `TB`, or `MiB`, `GiB` or `TiB` for powers of 1024.
@@ -65,13 +66,15 @@ fn section(page: &mut Page, table: &Keys) {
     page.heading(2, table.title);
     let types: Vec<_> = table.types.iter().map(|kind| format!("type: {kind}")).collect();
     let types = (!types.is_empty()).then(|| format!("{}.", code_list(types)));
-    let base = table.base.map(|base| format!("It also has the keys of all {}.", link(base.title)));
+    let base =
+        table.base.map(|it| format!("It also has the [common keys](#{}).", anchor(it.title)));
     let description = Some(escape(table.description));
     page.paragraph(&join([types, description, base, table.guide.map(see)].into_iter().flatten()));
     // The introduction of the section gives the value of `type`.
     let keys = table.own.iter().filter(|key| key.name != "type" || table.types.is_empty());
     page.table(["Key", "Type", "Default", "Description"], keys.map(|key| row(table, key)));
-    if table.base.is_none_or(|_| table.id == "task") && !table.planned.is_empty() {
+    // All step types reserve the same keys.
+    if !table.planned.is_empty() && (table.base.is_none() || table.id == "task") {
         page.paragraph(&format!("Reserved, and not supported yet: {}.", code_list(table.planned)));
     }
 }
@@ -101,5 +104,5 @@ fn row(table: &Keys, key: &Key) -> [String; 4] {
 /// A sentence that links to a page such as `guides/retries`.
 fn see(guide: &str) -> String {
     let stem = guide.rsplit('/').next().unwrap_or(guide);
-    format!("See [{}](../{guide}.md).", stem.replace('-', " "))
+    format!("See [{stem}](../{guide}.md).")
 }

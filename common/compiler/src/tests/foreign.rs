@@ -78,13 +78,17 @@ fn advice_for_another_mapping_says_where_it_is_valid() {
             };
             let help = diagnostic.help.as_deref().unwrap_or_default();
             let mut tables = STEP_TABLES.iter().chain([&STEP, &PIPELINE]);
-            let named = tables.find(|other| help.contains(&other.location()));
-            let help = named.map_or(help.to_owned(), |it| help.replace(&it.location(), ""));
+            let named = tables.find(|other| {
+                let location = other.location();
+                help.starts_with(&format!("{location},"))
+                    || help.ends_with(&format!("belongs {location}"))
+            });
+            let help = named.and_then(|it| help.strip_prefix(&it.location())).unwrap_or(help);
             let is_advice =
                 ["write", ", write", "did you mean"].iter().any(|it| help.starts_with(it));
             let key = match help.split(['`', ':']).nth(1) {
                 Some(key) if is_advice => key,
-                _ if named.is_some() => word,
+                _ if help.contains("belongs") && named.is_some() => word,
                 _ => continue,
             };
             let is_valid = key.starts_with("x-") || named.unwrap_or(table).has(key);

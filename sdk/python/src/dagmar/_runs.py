@@ -57,7 +57,7 @@ class RunOptions(TypedDict, total=False):
     isolated: bool
     "Run each step in a copy of the project, as on a cluster."
     on: str
-    "The address of a [cluster](cluster.md), or a name from `dagmar context`."
+    "The address of a cluster, or a name from `dagmar context`."
     local: bool
     "Run in this directory, even if `DAGMAR_ADDR` is set or inside a step on a cluster."
 

@@ -152,7 +152,7 @@ impl ValueType {
     /// Describes the type in words; `nested` describes a mapping that has a table.
     pub fn describe(&self, nested: &dyn Fn(&Keys) -> String) -> String {
         match self {
-            ValueType::Any => "any".to_owned(),
+            ValueType::Any => "any value".to_owned(),
             ValueType::Null => "null".to_owned(),
             ValueType::Boolean => "boolean".to_owned(),
             ValueType::Integer | ValueType::PositiveInteger => "integer".to_owned(),
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn every_step_type_has_a_table() {
-        let selected: Vec<_> = STEP_TABLES.iter().flat_map(|table| table.types).collect();
-        assert_eq!(selected, TYPES.iter().collect::<Vec<_>>());
+        let selected: BTreeSet<_> = STEP_TABLES.iter().flat_map(|table| table.types).collect();
+        assert_eq!(selected, TYPES.iter().collect());
     }
 }

@@ -21,14 +21,14 @@ pub fn pipeline_tables() -> impl Iterator<Item = &'static Keys> {
 
 pub(crate) const TYPES: &[&str] = &[
     "task",
+    "stub",
     "map",
     "parallel",
     "conditional",
     "loop",
-    "section",
     "dag",
+    "section",
     "approval",
-    "stub",
     "success",
     "fail",
 ];
