@@ -5,8 +5,9 @@ mod pager;
 
 use clap::{Args, CommandFactory, Subcommand as _};
 use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_compiler::reference::Explanation;
 
-use self::guides::{Guides, Relevance};
+use self::guides::{Guides, Match, Relevance};
 use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
@@ -14,7 +15,7 @@ use crate::failure::CommandResult;
 use crate::session::{Session, print_line, print_lines};
 
 /// The commands of `dagmar --help`, in groups.
-const GROUPS: &[(&str, &[&str])] = &[
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Write", &["init", "lint", "graph", "compile", "convert"]),
     ("Run", &["run", "wait", "cancel", "pause", "resume", "retry", "approve"]),
     ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
@@ -50,7 +51,7 @@ pub fn template() -> String {
 pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
     let text = match &*arguments.topic.join(" ") {
         "" => Arguments::command().render_long_help().to_string(),
-        "exit-codes" => exit::EXIT_CODES_HELP.to_owned(),
+        "exit-codes" => exit::help(),
         "guides" => {
             session.hint("Read one with `dagmar help NAME`.");
             Guides::load()?.index()
@@ -61,48 +62,58 @@ pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
     Ok(Exit::Success)
 }
 
-/// Explains a command, a key or an error code. Otherwise shows the guide about the topic, or else
-/// lists the guides that mention it. A guide that shares its name with a command is `NAME.md`.
+/// Shows the command, guide, key or error code with this name, or else searches the guides. A
+/// guide that shares its name with a command is `NAME.md`.
 fn topic_help(topic: &str) -> Result<String, Error> {
     let guides = Guides::load()?;
     let matches = guides.search(topic.trim_end_matches(".md"));
-    let definitions = definitions(topic);
     let best = matches.first();
-    if !definitions.is_empty() {
-        let guide = best.filter(|best| best.relevance >= Relevance::Heading).map(|best| {
-            format!("\nSee also \"{}\": dagmar help {}.md\n", best.heading, best.guide.name)
-        });
-        return Ok(definitions.join("\n") + &guide.unwrap_or_default());
+    let command = command_help(topic);
+    if let Some(guide) = guides.get(topic.trim_end_matches(".md")).filter(|_| command.is_none()) {
+        return Ok(guide.text.clone());
+    }
+    let explanations = dagmar_compiler::explain(topic);
+    let explanations = explanations.iter().map(|it| explanation_help(topic, it));
+    let mut parts: Vec<String> = command.into_iter().chain(explanations).collect();
+    if !parts.is_empty() {
+        let related = best.filter(|best| best.relevance >= Relevance::Heading);
+        let related = related.filter(|it| !parts.concat().contains(&help_command(&it.guide.name)));
+        parts.extend(related.map(|it| format!("See also: {}", search_result(it))));
+        return Ok(parts.join("\n"));
     }
     match best {
-        Some(best) if best.relevance >= Relevance::Title => Ok(best.guide.text.clone()),
-        Some(_) => {
-            let rows = matches.iter().take(SEARCH_RESULTS_MAX).map(|found| {
-                format!("dagmar help {:26}{}\n", format!("{}.md", found.guide.name), found.heading)
-            });
-            Ok(rows.collect())
-        }
+        Some(best) if best.relevance == Relevance::Title => Ok(best.guide.text.clone()),
+        Some(_) => Ok(matches.iter().take(SEARCH_RESULTS_MAX).map(search_result).collect()),
         None => Err(Error::new(Code::NotFound, format!("no help found for {}", sanitize(topic)))
             .with_help("dagmar help guides    lists all guides")),
     }
 }
 
-/// The help of the command, the keys and the error code with this name.
-fn definitions(topic: &str) -> Vec<String> {
+/// The help of a command such as `run` or `worker drain`.
+fn command_help(path: &str) -> Option<String> {
     let mut dagmar = Arguments::command();
     dagmar.build();
-    let command = topic.split(' ').try_fold(&mut dagmar, clap::Command::find_subcommand_mut);
-    let mut parts = Vec::from_iter(command.map(|it| it.render_long_help().to_string()));
-    for row in dagmar_compiler::explain(topic) {
-        let cells = row.cells.iter().filter_map(|(heading, text)| match *heading {
-            // The machine-readable name of an error code.
-            "reason" => None,
-            "meaning" => Some(format!("  {text}\n")),
-            heading => Some(format!("  {heading}: {text}\n")),
-        });
-        parts.push(format!("{topic} ({})\n{}", row.heading, cells.collect::<String>()));
-    }
-    parts
+    let command = path.split(' ').try_fold(&mut dagmar, clap::Command::find_subcommand_mut)?;
+    Some(command.render_long_help().to_string())
+}
+
+/// The command that shows a guide.
+fn help_command(guide: &str) -> String {
+    let extension = if Command::has_subcommand(guide) { ".md" } else { "" };
+    format!("dagmar help {guide}{extension}")
+}
+
+fn search_result(found: &Match<'_>) -> String {
+    format!("{:36}{}\n", help_command(&found.guide.name), found.heading)
+}
+
+fn explanation_help(topic: &str, explanation: &Explanation) -> String {
+    let Explanation { context, text, details, guide } = explanation;
+    let mut help = format!("{topic} ({context})\n  {text}\n");
+    help.extend(details.iter().map(|(label, value)| format!("  {label}: {value}\n")));
+    let stem = guide.and_then(|path| path.rsplit('/').next());
+    help.extend(stem.map(|stem| format!("  See: {}\n", help_command(stem))));
+    help
 }
 
 /// Prints the output of `dagmar` without arguments.

@@ -39,7 +39,8 @@ fn common_terms_lead_to_their_guide() {
     ] {
         let arguments: Vec<&str> = ["help"].into_iter().chain(term.split(' ')).collect();
         let shown = project.dagmar(&arguments).out;
-        let command = format!("dagmar help {}", page.rsplit('/').next().expect("it has a name"));
+        let name = page.rsplit('/').next().expect("it has a name").trim_end_matches(".md");
+        let command = format!("dagmar help {name}");
         assert!(
             shown.starts_with(title(&format!("docs/{page}"))) || shown.contains(&command),
             "{term}: {shown}"

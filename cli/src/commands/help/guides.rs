@@ -31,7 +31,6 @@ pub enum Relevance {
     Text,
     Heading,
     Title,
-    Name,
 }
 
 impl Guides {
@@ -49,6 +48,10 @@ impl Guides {
             Guide { chapter: chapter.into(), name: name.into(), text: strip_comments(text) }
         });
         Guides(guides.collect())
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Guide> {
+        self.0.iter().find(|guide| guide.name == name)
     }
 
     /// All guides by chapter, with their titles.
@@ -84,7 +87,6 @@ impl Guide {
         let ranked = sections.filter_map(|(number, (heading, text))| {
             let count = occurrences(query, &text);
             let relevance = match (number, occurrences(query, heading)) {
-                (0, _) if stems(&self.name) == query => Relevance::Name,
                 (0, 1..) => Relevance::Title,
                 (_, 1..) => Relevance::Heading,
                 _ if count > 0 => Relevance::Text,
@@ -148,12 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn names_rank_before_titles_headings_and_text() {
+    fn titles_rank_before_headings_and_text() {
         let guides = guides();
         let search = |query| -> Vec<_> {
             guides.search(query).iter().map(|found| (found.heading, found.relevance)).collect()
         };
-        assert_eq!(search("cache"), [("Caching", Relevance::Name), ("Limits", Relevance::Text)]);
+        assert_eq!(search("cache"), [("Caching", Relevance::Title), ("Limits", Relevance::Text)]);
         assert_eq!(search("Fan out"), [("Maps and fan-out", Relevance::Title)]);
         assert_eq!(search("retry"), [("Retries", Relevance::Heading), ("Limits", Relevance::Text)]);
         assert_eq!(search("hidden"), []);

@@ -310,8 +310,8 @@ fn invalid_terminals_are_reported() {
         &[
             "4:3 E0115 a section can have only one step of `type: success` (remove one of them and \
              point its references to the other)",
-            "4:25 E0102 unknown key `next` in a terminal (keys here: type; keys of your own \
-             begin with `x-`)",
+            "4:25 E0102 unknown key `next` in a terminal (expected one of type, description; \
+             custom keys must start with `x-`)",
         ],
     );
     check(
