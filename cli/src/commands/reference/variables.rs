@@ -1,4 +1,4 @@
-//! The environment variables that the CLI reads. Those of the daemons are declared with their flags.
+//! The environment variables that the CLI reads. Daemons declare theirs with their flags.
 
 use std::fs;
 use std::path::Path;
