@@ -7,9 +7,9 @@ use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 use dagmar_common::error::Error;
 use dagmar_common::record::timeline::TimelineQuery;
+use dagmar_common::step_path::format_step_path;
 
 use crate::options::ColorChoice;
-use crate::run_reference::format_step_path;
 use crate::session::Session;
 
 const CANDIDATES_MAX: usize = 200;

@@ -1,8 +1,8 @@
 //! References to runs and steps (`etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`), and to the
 //! members of a cluster.
 
-pub use dagmar_api::{format_step_path, parse_step_path};
 use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::step_path::{format_step_path, parse_step_path};
 
 /// A parsed reference. Which run it means is resolved later, by the run service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,8 +40,7 @@ impl Reference {
             },
             None => (rest, None),
         };
-        let path = parse_step_path(path)
-            .ok_or_else(|| invalid("an item is written [3], with a number"))?;
+        let path = parse_step_path(path)?;
         Ok(Reference { run: run.to_owned(), path: Some(path), attempt })
     }
 
@@ -51,7 +50,7 @@ impl Reference {
         match &reference.path {
             None => Ok(reference),
             Some(path) => {
-                let run = &reference.run;
+                let (run, path) = (&reference.run, format_step_path(path));
                 Err(Error::new(
                     Code::Usage,
                     format!("this command takes a whole run, not a step: {path}"),
@@ -98,22 +97,12 @@ mod tests {
         check("@latest/", "@latest", None, None);
         check("etl/square", "etl", Some("square"), None);
         check("etl/square[3]:2", "etl", Some("square.3"), Some(2));
-        check("etl/square.3.work", "etl", Some("square.3.work"), None);
         check("etl/a[1].b[2].c", "etl", Some("a.1.b.2.c"), None);
         check("etl/load: all", "etl", Some("load: all"), None);
         check("etl/p%3A1.a%5b0%5D:2", "etl", Some("p:1.a[0]"), Some(2));
-        for bad in ["", "/a", "r/a[x]", "r/a[1", "r/[1]", "r/a[1]b"] {
+        for bad in ["", "/a", "r/a[x]", "r/a[1", "r/[1]", "r/a[1]b", "r/a.1.b"] {
             assert_eq!(Reference::parse(bad).map_err(|p| p.code), Err(Code::Usage), "{bad}");
         }
         assert!(Reference::parse_run("cancel", "etl/square").is_err());
-    }
-
-    #[test]
-    fn paths_survive_a_round_trip() {
-        for path in ["square", "a.b", "p%3A1[3].%5Bx%5D", "m[3]", "m[3].work", "a[1].b[2].c"] {
-            let dot_path = parse_step_path(path).unwrap();
-            let expected = if path == "a.b" { "a.b".to_owned() } else { path.to_owned() };
-            assert_eq!(format_step_path(&dot_path), expected);
-        }
     }
 }

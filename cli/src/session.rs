@@ -11,6 +11,7 @@ use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
+use dagmar_common::step_path::format_step_path;
 use dagmar_compiler::Diagnostics;
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
@@ -159,7 +160,7 @@ impl Session {
     pub fn print_run_log(&self, target: &RunTarget) -> Result<(), Failure> {
         let chunks = self.service.run_log_json(v1::GetRunLogRequest {
             run_id: target.run.to_string(),
-            path: target.path.clone().unwrap_or_default(),
+            path: format_step_path(target.path.as_deref().unwrap_or_default()),
             attempt: target.attempt.unwrap_or_default(),
         })?;
         let mut out = stdout();

@@ -13,6 +13,7 @@ use crate::ids::{Digest, RunId};
 use crate::lease::{OutputSource, OutputValue};
 use crate::limits::PATH_PATTERN_BYTES_MAX;
 use crate::output::OutputKind;
+use crate::step_path::format_step_reference;
 use crate::value::Value;
 
 const EXECUTABLE_FLAG: &str = "program";
@@ -20,7 +21,7 @@ const NOT_STORED_FLAG: &str = "not-copied";
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
-    let status = serde_json::json!({ "from": format!("{run}/{step}") });
+    let status = serde_json::json!({ "from": format_step_reference(run, step) });
     (OutputKind::CacheStatus.key(""), Value::from_json(&status))
 }
 

@@ -20,6 +20,7 @@ pub mod rule_level;
 pub mod schedule;
 pub mod scope;
 pub mod step_metrics;
+pub mod step_path;
 #[cfg(test)]
 mod test_random;
 pub mod time;

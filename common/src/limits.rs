@@ -22,6 +22,8 @@ pub const FINALIZER_TIMEOUT: Span = Span::from_secs(300);
 pub const FAILURES_REPORTED_MAX: usize = 100;
 /// Longer expressions of `when` are rejected by the compiler.
 pub const CONDITION_BYTES_MAX: usize = 4 << 10;
+/// The maximum length of a step's `description`.
+pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
 /// Loops that may run more often are rejected.
 pub const LOOP_ITERATIONS_MAX: u32 = 100_000;
 /// Graphs with more edges in one section are rejected by the compiler and by verify.

@@ -19,6 +19,7 @@ use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::record::watch::{RunProgress, select_steps};
 use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary, display};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
@@ -301,6 +302,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_detail(reason)
         }
         Refusal::StepNotRetryable { path, reason } => {
+            let path = format_step_path(&path);
             let message = format!("{path} cannot run again while its run goes on");
             Error::new(Code::StillRunning, message)
                 .with_detail(reason)

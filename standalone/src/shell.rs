@@ -11,12 +11,13 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
-use dagmar_api::{Notices, RunAccess, RunService, StartedRun, format_step_path, new_request_id};
+use dagmar_api::{Notices, RunAccess, RunService, StartedRun, new_request_id};
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::WatchDetail;
+use dagmar_common::step_path::format_step_path;
 use dagmar_runs::{RunLaunch, code_snapshots, images};
 use dagmar_submission::single_step::{SingleStep, StepInputs};
 use dagmar_submission::{code_snapshot, run_names};

@@ -25,7 +25,7 @@ steps:
     type: map
     iterate_on: numbers
     iterate_as: n
-    branch: {steps: {work: {command: 'test $n = 3'}}}
+    branch: {steps: {work: {description: '<b>Checks</b> n', command: 'test $n = 3'}}}
   after: {needs: [talk], command: 'echo done'}
 ";
 
@@ -48,12 +48,13 @@ fn a_local_run_is_followed_in_the_web_ui() {
     browser.wait_for_text("each\n✗ failed");
     browser.check_accessibility();
     browser.click("each");
-    browser.wait_for_text("each.1.work: failed: exit 1");
+    browser.wait_for_text("each[1].work: failed: exit 1");
     browser.click("one");
     browser.wait_for_text("last line");
     browser.wait_for_text("green");
-    browser.navigate(&format!("{}/run/one/each.1.work", address));
+    browser.navigate(&format!("{}/run/one/each[1].work", address));
     browser.wait_for_text("failed: exit 1");
+    browser.wait_for_text("<b>Checks</b> n");
     browser.click("Graph");
     browser.click("✗ each");
     browser.wait_for_text("1 of 2 items failed");
@@ -281,8 +282,8 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(1));
     let (ui, address) = start_ui(&project, &[]);
     browser.navigate(&format!("{address}/run/one"));
-    browser.click("each.250.s");
-    browser.wait_for_text("250: 250\n✗ failed");
+    browser.click("each[250].s");
+    browser.wait_for_text("each[250]: 250\n✗ failed");
     browser.wait_for_text("s\n✗ failed");
     browser.navigate(&format!("{address}/run/one/talk"));
     browser.wait_for_text("18001 earlier lines");

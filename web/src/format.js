@@ -124,3 +124,7 @@ export function formatCounts(counts = {}) {
 }
 
 export const routeUrl = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+
+// The paths that enclose a step, outermost first: "", "each" and "each[3]" for `each[3].fit`.
+export const ancestorsOf = (path) =>
+  ["", ...[...path.matchAll(/[.[]/g)].map(({ index }) => path.slice(0, index))];

@@ -71,7 +71,7 @@ export function Logs({ runId, path, attempt, run }) {
       ${count === 0 && !error && html`<p class="muted">nothing written</p>`}
       ${dropped > 0 && html`<p class="muted">
         The first ${plural(dropped, "line")} are too many for this
-        page: <code>dagmar logs ${runId}${path && `/${path}`}</code></p>`}
+        page: <code>dagmar logs ${path ? `'${runId}/${path}'` : runId}</code></p>`}
       ${earlier > 0 && html`<button class="small" onClick=${() => view.current.showMore()}>
         ${plural(earlier, "earlier line")}</button>`}
       <pre ref=${box} tabindex="0" aria-label="output" hidden=${matching === 0}></pre>

@@ -4,8 +4,8 @@ import { useEffect, useState } from "preact/hooks";
 import { call, readRun, requestId } from "ui/api";
 import { ErrorAlert, IfAuthorized, RunState, ScrollBox, Values, html } from "ui/components";
 import {
-  describeValue, displayRow, formatCounts, formatDateTime, formatDuration, formatExit, isLive,
-  isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
+  ancestorsOf, describeValue, displayRow, formatCounts, formatDateTime, formatDuration, formatExit,
+  isLive, isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
 } from "ui/format";
 import { Graph } from "ui/embedded_diagram";
 import { Logs } from "ui/logs";
@@ -85,11 +85,6 @@ function Eta({ run }) {
       : `ends within ${formatDuration(latest)}`;
   }
   return html`<span title=${title}>${text}</span>`;
-}
-
-function ancestorsOf(path) {
-  const names = path ? path.split(".") : [];
-  return ["", ...names.slice(1).map((_, index) => names.slice(0, index + 1).join("."))];
 }
 
 // Retries the failed steps, or the one at `path`, and then refreshes the view.
@@ -207,6 +202,7 @@ function StepDetails({ runId, path, run, setError, refresh }) {
   const canRetry = !isRunning(run) || statusStyle(row?.status).label === "failed";
   return html`
     <h2>${path}</h2>
+    ${value?.description && html`<p class="description">${value.description}</p>`}
     ${canRetry && html`<${IfAuthorized}><p><${RetryButton} ...${{ run, path, setError, refresh }}>
       Run this step again, and what follows<//></p><//>`}
     <${Explanations} runId=${runId} path=${path} revision=${deps.join()} />

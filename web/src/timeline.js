@@ -4,8 +4,8 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { call, sleep, stream, untilVisible } from "ui/api";
 import { Status, html } from "ui/components";
 import {
-  displayRow, formatCounts, formatDuration, formatExit, incarnationOf, isLive, parseDuration,
-  parseTime, plural, routeUrl, statusStyle,
+  ancestorsOf, displayRow, formatCounts, formatDuration, formatExit, incarnationOf, isLive,
+  parseDuration, parseTime, plural, routeUrl, statusStyle,
 } from "ui/format";
 
 const PAGE_SIZE = 200;
@@ -116,8 +116,8 @@ async function loadTimeline(runId, { expanded, selected }, signal) {
     const group = await load(path, { pageSize });
     const child = childTowards(selected, path);
     if (child && group.rows.length < group.total && !group.rows.some((row) => row.path === child)) {
-      // The name of a map item is its index.
-      const index = Number(child.split(".").pop());
+      // The index of a map item is its offset.
+      const index = Number(/\[(\d+)\]$/.exec(child)?.[1]);
       const found = await (Number.isNaN(index) ? load(child, {})
         : load(path, { offset: index, pageSize: 1 }));
       group.pinned = found.rows.filter((row) => row.path === child);
@@ -130,8 +130,8 @@ async function loadTimeline(runId, { expanded, selected }, signal) {
 
 // The child of `parent` that is or contains the step at `path`; empty if there is none.
 function childTowards(path, parent) {
-  const prefix = parent && `${parent}.`;
-  return path.startsWith(prefix) ? prefix + path.slice(prefix.length).split(".")[0] : "";
+  const chain = [...ancestorsOf(path), path];
+  return chain.find((_, index) => chain[index - 1] === parent) ?? "";
 }
 
 // Reloads after each change. A broken stream loses nothing, since the next reload covers the gap.

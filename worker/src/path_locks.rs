@@ -22,6 +22,7 @@ use dagmar_common::artifact::is_object;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::StartTrial;
+use dagmar_common::step_path::format_step_reference;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::AgentInput;
 use path_set::PathSet;
@@ -214,7 +215,7 @@ impl Request {
         let directory = task_directory(&start.task, project);
         let claim = Claim {
             run: start.name.run_id.to_string(),
-            step: format!("{}/{}", start.name.run_id, start.name.path),
+            step: format_step_reference(&start.name.run_id, &start.name.path),
             lineage,
             path_sets: declared_patterns(start)
                 .flat_map(|pattern| PathSet::from_pattern(&directory, pattern))

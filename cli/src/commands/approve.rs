@@ -2,10 +2,11 @@
 
 use clap::Args;
 use dagmar_api::ApprovalRequest;
+use dagmar_common::step_path::format_step_path;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::run_reference::{Reference, format_step_path};
+use crate::run_reference::Reference;
 use crate::session::{Session, print_line, user_name};
 
 #[derive(Clone, Debug, Args)]

@@ -17,7 +17,7 @@ use serde_json::{Value as Json, json};
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
-use crate::render::text::{escaped, step_name};
+use crate::render::text::escaped;
 use crate::session::{Session, print_json, print_line, print_lines, stdout};
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
@@ -102,13 +102,13 @@ fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Fa
             let inputs = producer.inputs.iter().map(|it| format!("{} {:.8}", it.path, it.sha256));
             let inputs = Vec::from_iter(BTreeSet::from_iter(inputs)).join(", ");
             let from = if inputs.is_empty() { "" } else { "  from " };
-            let step = step_name(&producer.step);
+            let step = escaped(&producer.step);
             writeln!(out, "  made by {}/{step}{from}{}", run.run_id, escaped(&inputs))?;
         }
     }
     for run in &runs {
         for step in &run.consumers {
-            writeln!(out, "  used by {}/{}", run.run_id, step_name(step))?;
+            writeln!(out, "  used by {}/{}", run.run_id, escaped(step))?;
         }
     }
     Ok(out.flush()?)

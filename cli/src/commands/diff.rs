@@ -10,7 +10,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::diff::line;
-use crate::render::text::step_name;
+use crate::render::text::escaped;
 use crate::session::{Session, print_json, stdout};
 
 /// Steps that are printed as text; the others are counted.
@@ -47,7 +47,7 @@ pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
 fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> io::Result<()> {
     match diff.steps.first() {
         None => writeln!(out, "{runs} have the same results")?,
-        Some(first) => writeln!(out, "{runs} first differ in {}", step_name(&first.path))?,
+        Some(first) => writeln!(out, "{runs} first differ in {}", escaped(&first.path))?,
     }
     if !diff.causes.is_empty() {
         writeln!(out, "\nbefore any step ran")?;
@@ -58,7 +58,7 @@ fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> 
         writeln!(out, "\nno difference is known before that step: {reason}")?;
     }
     for step in &diff.steps {
-        writeln!(out, "\n{}", step_name(&step.path))?;
+        writeln!(out, "\n{}", escaped(&step.path))?;
         step.differences.iter().try_for_each(|it| writeln!(out, "{}", line(it)))?;
     }
     if diff.omitted_step_count > 0 {

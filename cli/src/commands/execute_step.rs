@@ -7,6 +7,7 @@ use clap::Args;
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::watch::{LogFragment, LogStream};
 use dagmar_common::record::{NodeRecord, NodeStatus, display};
+use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::time::WallTime;
 use dagmar_compiler::PipelineSource;
 use dagmar_standalone::exported::{ExportPlan, ExportStore, ExportedRun, Invocation};
@@ -54,6 +55,7 @@ pub struct ExecuteStepArguments {
 
 pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandResult {
     let step = arguments.step.as_deref().map(dagmar_export::unescape_path);
+    let step = step.as_deref().map(parse_step_path).transpose()?;
     let run = open(session, arguments, step.as_deref())?;
     let Some(path) = &step else {
         let completion = run.finalize()?;
@@ -72,6 +74,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
         return Ok(Exit::Success);
     }
     if run.is_past_deadline() {
+        let path = format_step_path(path);
         session.hint(&format!("{path} does not begin: the time limit of the run is over"));
         return Ok(if arguments.repeated { Exit::Success } else { Exit::Failed });
     }
@@ -109,7 +112,7 @@ fn open(
 
 /// Prints how a step has ended, and returns the exit code for it.
 fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord) -> Exit {
-    let (path, reason) = (&node.path, &node.reason);
+    let (path, reason) = (format_step_path(&node.path), &node.reason);
     let (outcome, exit) = match node.status {
         NodeStatus::Succeeded => ("succeeded", Exit::Success),
         NodeStatus::Skipped => ("is skipped", Exit::Success),

@@ -14,7 +14,6 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::RunFilter;
 use crate::render::text::{escaped, padded, truncate, width};
-use crate::run_reference::format_step_path;
 use crate::session::{Session, print_json, print_lines};
 
 /// Maximum number of runs to compare, unless more are named explicitly.
@@ -99,7 +98,6 @@ fn titles(runs: &[RunMetrics]) -> Vec<(&(String, String), String)> {
     let keys: BTreeSet<_> = runs.iter().flat_map(|run| run.metrics.keys()).collect();
     let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
     let title = |(step, name): &(String, String)| {
-        let step = format_step_path(step).replace(".*", "[*]");
         if is_unique(name) { name.clone() } else { format!("{step}.{name}") }
     };
     keys.iter().map(|key| (*key, title(key))).collect()

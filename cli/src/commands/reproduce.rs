@@ -8,6 +8,7 @@ use dagmar_api::{ReproduceRequest, new_request_id};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, compare_outputs};
 use dagmar_common::record::display;
+use dagmar_common::step_path::format_step_path;
 use dagmar_runs::diff;
 use dagmar_submission::run_names;
 
@@ -15,7 +16,6 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::{self, FollowOptions, Verbosity};
 use crate::render::diff::{line, values};
-use crate::render::plan::task_path;
 use crate::render::text::escaped;
 use crate::session::{Session, stdout};
 
@@ -82,7 +82,7 @@ fn print_comparison([original, other]: &[ComparedRun; 2], is_verbose: bool) -> C
                 }
             };
             if let Some(verdict) = verdict {
-                writeln!(out, "{}  {}  {verdict}", task_path(&path), escaped(&name))?;
+                writeln!(out, "{}  {}  {verdict}", format_step_path(&path), escaped(&name))?;
             }
         }
     }
@@ -98,7 +98,7 @@ fn print_comparison([original, other]: &[ComparedRun; 2], is_verbose: bool) -> C
             writeln!(
                 out,
                 "{names} first differ in {}; {same} identical{varying}",
-                task_path(path)
+                format_step_path(path)
             )?;
         }
     }

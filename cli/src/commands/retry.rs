@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_api::{RunLog, format_step_path, parse_step_path};
+use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_submission::RetryOptions;
 
 use crate::completion::runs;
@@ -107,8 +108,8 @@ fn selection(
     run: &RunId,
     graph: &Graph,
 ) -> Result<RetrySelection, Error> {
-    let path = |step: &String| parse_step_path(step).unwrap_or_else(|| step.clone());
-    let mut steps: BTreeSet<String> = arguments.step.iter().map(path).collect();
+    let steps = arguments.step.iter().map(|step| parse_step_path(step));
+    let mut steps = steps.collect::<Result<BTreeSet<_>, _>>()?;
     if !arguments.item.is_empty() {
         let map = match (steps.pop_first(), steps.is_empty()) {
             (Some(map), true) => map,

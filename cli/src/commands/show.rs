@@ -16,6 +16,7 @@ use crate::options::OutputFormat;
 use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
+use crate::render::text::escaped;
 use crate::session::{RunTarget, Session, print_lines};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
@@ -84,8 +85,15 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.push(format!("  ends        {}", display::format_eta(eta, clock::wall())));
     }
     lines.push(String::new());
-    let graph = steps.has_composites().then(|| decode(&run_log.graph).ok()).flatten();
-    lines.extend(steps.lines(graph.as_ref().map(StepIndex::of).as_ref(), screen));
+    let needs_graph = steps.has_composites() || target.path.is_some();
+    let graph = needs_graph.then(|| decode(&run_log.graph).ok()).flatten();
+    let index = graph.as_ref().map(StepIndex::of);
+    let step = index.as_ref().zip(target.path.as_deref());
+    if let Some(description) = step.and_then(|(index, path)| index.description(path)) {
+        lines.extend(description.lines().map(escaped));
+        lines.push(String::new());
+    }
+    lines.extend(steps.lines(index.as_ref(), screen));
     lines.extend(attempts);
     lines.extend(metrics.lines());
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());

@@ -7,6 +7,7 @@ use dagmar_api::no_such_step;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::RunState;
+use dagmar_common::step_path::format_step_path;
 use dagmar_runs::steps::for_each_step;
 
 use crate::exit::Exit;
@@ -42,7 +43,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
-            let (path, message) = (&*reason.path, &reason.message);
+            let (path, message) = (format_step_path(&reason.path), &reason.message);
             serde_json::json!({ "path": path, "sentence": message, "details": reason.details })
         });
         let json = serde_json::json!({

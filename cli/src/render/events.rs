@@ -3,10 +3,10 @@
 use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
 use dagmar_common::record::{AttemptStatus, NodeStatus, RunStatus, display};
+use dagmar_common::step_path::format_step_path;
 
 use super::map_items::item_text;
 use super::text::escaped;
-use crate::run_reference::format_step_path;
 
 /// Formats a change; None for changes that are not shown.
 pub fn line(run: &RunId, change: &RunChange) -> Option<String> {

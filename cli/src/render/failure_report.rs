@@ -2,11 +2,11 @@
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
+use dagmar_common::step_path::format_step_path;
 
 use super::Screen;
 use super::map_items::Items;
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
-use crate::run_reference::format_step_path;
 
 /// Failed steps that are listed.
 const STEPS_MAX: usize = 5;

@@ -6,6 +6,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::display::{format_span_short, format_time, run_status_label};
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunRecord, RunSummary};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::Span;
 use dagmar_diagram::escape_xml;
 
@@ -67,7 +68,8 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
 pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
     out.write_all(b"<h2>Why</h2>\n<ul>\n")?;
     for Explanation { path, message, details, .. } in reasons {
-        let prefix = if path.is_empty() { String::new() } else { format!("{path}: ") };
+        let prefix =
+            if path.is_empty() { String::new() } else { format!("{}: ", format_step_path(path)) };
         let lines = std::iter::once(format!("{prefix}{message}")).chain(details.iter().cloned());
         let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{FrameRecord, RunLogEntry};
+use dagmar_common::step_path::format_step_path;
 
 use super::text::{escaped, truncate_middle};
-use crate::run_reference::format_step_path;
 
 const ITEM_WIDTH_MAX: usize = 30;
 
@@ -59,17 +60,8 @@ impl RowLimit {
 
 /// `each[*].work` for `each.3.work`; None for a step outside of maps and loops.
 pub fn item_wildcard_name(path: &str) -> Option<String> {
-    let (mut name, mut is_in_item) = (String::new(), false);
-    for (index, part) in path.split('.').enumerate() {
-        if index % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) {
-            name += "[*]";
-            is_in_item = true;
-        } else {
-            name += if index == 0 { "" } else { "." };
-            name += &format_step_path(part);
-        }
-    }
-    is_in_item.then_some(name)
+    let pattern = wildcard_path(path);
+    (pattern != path).then(|| format_step_path(&pattern))
 }
 
 /// The label of an item, truncated in the middle: paths differ at their ends.

@@ -1,6 +1,5 @@
 //! Plans: which steps run, which keep their results, and why.
 
-use dagmar_api::format_step_path;
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};
 use serde_json::{Value as Json, json};
@@ -15,7 +14,7 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
     let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
     let files = plan.changed_files.iter().map(super::diff::line);
     let files = files.map(|line| format!("changed since: {}", line.trim()));
-    let names: Vec<String> = plan.steps.iter().map(|step| task_path(&step.path)).collect();
+    let names: Vec<&str> = plan.steps.iter().map(|step| step.path.as_str()).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
         let total = plan.worker_count.filter(|_| step.action() == StepAction::Run);
@@ -51,11 +50,6 @@ pub fn json(plan: &RunPlan) -> Json {
 pub fn reused_steps(count: u64) -> String {
     let verb = if count == 1 { "keeps its result" } else { "keep their results" };
     format!("{} {verb}", format_count(count, "step"))
-}
-
-/// The path of a task in all of its frames: `each[*].ask`.
-pub fn task_path(path: &str) -> String {
-    format_step_path(path).replace(".*", "[*]")
 }
 
 fn action(step: &PlannedStep) -> String {

@@ -9,6 +9,7 @@ use dagmar_common::record::{
     AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
     RunSummary, display,
 };
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -18,7 +19,6 @@ use super::map_items::{Items, ROWS_PER_STEP, item_wildcard_name};
 use super::screen::{INTERRUPTED, StatusMark, mark_of_node, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate, truncate_middle};
-use crate::run_reference::format_step_path;
 
 /// Rows of a step table; `-o json` has all steps.
 const STEPS_MAX: usize = 200;
@@ -136,7 +136,7 @@ impl StepTable {
                     let path = format!(
                         "{composite}[{}..{last}].{}",
                         repeated.first_index,
-                        escaped(&node.path)
+                        escaped(&format_step_path(&node.path))
                     );
                     let step =
                         item_wildcard_name(&format!("{}.0.{}", repeated.composite, node.path));

@@ -5,10 +5,10 @@ use std::io::{self, Write};
 
 use dagmar_common::record::display;
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogStream};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 
 use super::text::{escaped, escaped_for_terminal};
-use crate::run_reference::format_step_path;
 
 /// Longest line that is buffered; longer ones are printed in parts.
 const LINE_BYTES_MAX: usize = 64 << 10;

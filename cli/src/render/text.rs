@@ -1,5 +1,7 @@
 //! Escaping of untrusted text for terminals, and truncation and padding to a width.
 
+use dagmar_common::step_path::format_step_path;
+
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 /// Escapes control characters, so that output of steps cannot move the cursor.
@@ -16,7 +18,7 @@ pub fn escaped(text: &str) -> String {
 
 /// A dot path as users write it, escaped.
 pub fn step_name(path: &str) -> String {
-    escaped(&dagmar_api::format_step_path(path))
+    escaped(&format_step_path(path))
 }
 
 fn escape(character: char, out: &mut String) {

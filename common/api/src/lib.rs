@@ -10,7 +10,6 @@ mod run_log;
 pub mod schedules;
 mod start;
 mod step_filter;
-mod step_path;
 mod workers;
 
 use std::path::Path;
@@ -37,7 +36,6 @@ pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
 pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
-pub use step_path::{format_step_path, parse_step_path};
 pub use workers::WorkerRegistry;
 
 /// Every operation on the runs of a directory or a cluster.

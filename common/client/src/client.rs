@@ -28,6 +28,7 @@ use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
 use dagmar_common::record::{RunSummary, Submission, display};
+use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_proto::convert::{
     MalformedMessage, from_status, is_transport_error, list_request, request_id_bytes,
     submit_request,
@@ -336,7 +337,12 @@ impl Client {
         let request = v1::RetryRunRequest {
             request_id: request_id_bytes(request),
             run_id: run.to_string(),
-            steps: selection.named().into_iter().flatten().cloned().collect(),
+            steps: selection
+                .named()
+                .into_iter()
+                .flatten()
+                .map(|step| format_step_path(step))
+                .collect(),
             all_failed: selection == RetrySelection::AllFailed,
             original: matches!(source, RetrySource::Original),
             current: match source {
@@ -559,13 +565,13 @@ impl RunAccess for Client {
     fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
         let request = v1::ApproveStepRequest {
             run_id: run.as_str().to_owned(),
-            path: approval.path.clone().unwrap_or_default(),
+            path: format_step_path(approval.path.as_deref().unwrap_or_default()),
             reject: !approval.is_approved,
             comment: approval.comment.clone(),
             caller: approval.user.clone(),
         };
         let approved = self.call(async |mut rpc| rpc.approve_step(request).await);
-        approved.map(|approval| approval.path.into())
+        approved.map(|approval| to_dot_path(&approval.path).into())
     }
 
     fn retry_steps(
@@ -578,7 +584,7 @@ impl RunAccess for Client {
     }
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
-        let path = path.unwrap_or_default().to_owned();
+        let path = format_step_path(path.unwrap_or_default());
         let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
         let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
         Ok(response.explanations.into_iter().map(Into::into).collect())

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::step_path::format_step_path;
 use serde_json::{Value, json};
 
 use crate::StepStates;
@@ -172,7 +173,8 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for node in steps(section) {
-            let path = graph.path(number, node, &[]);
+            let dot_path = graph.path(number, node, &[]);
+            let path = format_step_path(&dot_path);
             for (kind, target) in section.edges(node).iter() {
                 if !section.kind(target).is_terminal() {
                     let kind = match kind {
@@ -181,14 +183,17 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
                         EdgeKind::Needs => "needs",
                         EdgeKind::State => "when",
                     };
-                    let target = graph.path(number, target, &[]);
+                    let target = format_step_path(&graph.path(number, target, &[]));
                     edges.push(json!({ "from": path, "to": target, "kind": kind }));
                 }
             }
             let is_composite = matches!(section.kind(node), NodeKind::Composite(_));
             let mut step = json!({ "path": path, "is_composite": is_composite });
             if !states.is_empty() {
-                step["state"] = states.label(&path).into();
+                step["state"] = states.label(&dot_path).into();
+            }
+            if let Some(description) = graph.step_description(number, node) {
+                step["description"] = description.into();
             }
             nodes.push(step);
         }

@@ -31,6 +31,8 @@ pub struct Shape {
     pub name: String,
     /// The mode of a composite, such as `each region of regions`, and its condition.
     pub note: String,
+    /// The step's `description`, for its tooltip.
+    pub description: String,
     pub kind: ShapeKind,
     pub x: f64,
     pub y: f64,
@@ -107,9 +109,15 @@ fn layout_step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
     }
     let gap = if when.is_empty() { 0.0 } else { PADDING };
     let width = width_of(&name) + gap + width_of(&when) + STEP_MARGIN;
+    let description = graph.step_description(section, node).unwrap_or_default().to_owned();
     let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
-        let kind = ShapeKind::Step;
-        return shape(Shape { path, name, note: when, kind, ..at_origin(width, STEP_HEIGHT) });
+        return shape(Shape {
+            path,
+            name,
+            note: when,
+            description,
+            ..at_origin(width, STEP_HEIGHT)
+        });
     };
     let composite = graph.composite(composite);
     let note = format!("{} {when}", mode_label(composite)).trim().to_owned();
@@ -130,7 +138,9 @@ fn layout_step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
         }
     });
     let parts = parts.collect();
-    layout_box(path, name, note, ShapeKind::Box, parts)
+    let mut layout = layout_box(path, name, note, ShapeKind::Box, parts);
+    layout.shapes[0].description = description;
+    layout
 }
 
 /// Stacks diagrams in a box with a heading.
@@ -155,8 +165,8 @@ fn layout_box(
 }
 
 fn at_origin(width: f64, height: f64) -> Shape {
-    let (path, name, note) = (String::new(), String::new(), String::new());
-    Shape { path, name, note, kind: ShapeKind::Step, x: 0.0, y: 0.0, width, height }
+    let (path, name, note, description) = Default::default();
+    Shape { path, name, note, description, kind: ShapeKind::Step, x: 0.0, y: 0.0, width, height }
 }
 
 fn shape(shape: Shape) -> Diagram {

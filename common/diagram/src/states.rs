@@ -7,6 +7,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::display::exit_reason;
 use dagmar_common::record::{NodeCounts, NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_common::step_path::format_step_path;
 
 use crate::Diagram;
 
@@ -124,5 +125,5 @@ fn failure(node: &NodeRecord) -> Option<String> {
     let last = node.attempts.last().filter(|_| node.status == NodeStatus::Failed)?;
     let reason = last.reason.map(exit_reason).unwrap_or_default();
     let line = last.last_lines.lines().last().unwrap_or_default();
-    Some(format!("{}: {reason}: {line}", node.path))
+    Some(format!("{}: {reason}: {line}", format_step_path(&node.path)))
 }

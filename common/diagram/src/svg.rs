@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::record::NodeCounts;
+use dagmar_common::step_path::format_step_path;
 
 use crate::layout::{CHAR_WIDTH, width_of};
 use crate::states::class;
@@ -59,6 +60,8 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLi
         "" => String::new(),
         failure => format!("\n{}", escape_xml(failure)),
     };
+    let description: String =
+        shape.description.lines().flat_map(|line| ["\n".to_owned(), escape_xml(line)]).collect();
     let kind = match shape.kind {
         ShapeKind::Step => "step",
         ShapeKind::Box => "box",
@@ -68,14 +71,19 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLi
     if let SvgLinks::To(base) = links {
         // A step in a map has no single page, so the link leads to the map.
         let path = shape.path.split(".*").next().unwrap_or_default();
-        let _ = write!(out, "<a href=\"{}{}\">", escape_xml(base), percent_encode(path));
+        let _ = write!(
+            out,
+            "<a href=\"{}{}\">",
+            escape_xml(base),
+            percent_encode(&format_step_path(path))
+        );
     }
     let _ = write!(
         out,
-        "<g class=\"{kind} {state}\"><title>{}{tooltip}{failure}</title>\
+        "<g class=\"{kind} {state}\"><title>{}{tooltip}{description}{failure}</title>\
          <rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" rx=\"5\"/>\
          <text x=\"{:.1}\" y=\"{:.1}\">{symbol}{name}</text>",
-        escape_xml(&shape.path),
+        escape_xml(&format_step_path(&shape.path)),
         x + 9.0,
         y + 18.5,
     );

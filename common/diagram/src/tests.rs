@@ -147,7 +147,7 @@ fn all_items_of_a_map_share_one_step() {
     let svg = draw(&nested(), entries.map(Ok), SvgLinks::To("#/run/r/")).unwrap();
     for part in [
         "<title>step-0: done</title>",
-        "<title>&lt;both&gt;.a.each.*.step-1: 1 failed, 1 done</title>",
+        "<title>&lt;both&gt;.a.each[*].step-1: 1 failed, 1 done</title>",
         "class=\"branch failed\"",
         "<a href=\"#/run/r/%3Cboth%3E.a.each\">",
         "class=\"line on-failure\"",

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use dagmar_common::record::display::{attempt_status_label, exit_reason, format_span_short};
 use dagmar_common::record::timeline::TimelineRow;
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, display};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 
 use crate::layout::width_of;
@@ -26,9 +27,10 @@ struct Bar {
 
 /// Renders rows on an axis from `start` to `end`. Running steps extend to `end`.
 pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> String {
-    let name = |row: &TimelineRow| match &*row.label {
-        "" => row.path.rsplit('.').next().unwrap_or_default().to_owned(),
-        label => format!("{}: {label}", row.path.rsplit('.').next().unwrap_or_default()),
+    let name = |row: &TimelineRow| {
+        let path = format_step_path(&row.path);
+        let name = path.rsplit('.').next().unwrap_or_default();
+        if row.label.is_empty() { name.to_owned() } else { format!("{name}: {}", row.label) }
     };
     let names: Vec<String> = rows.iter().map(name).collect();
     let depth = |row: &TimelineRow| row.path.matches('.').count() as f64;
@@ -54,7 +56,7 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
     for ((row, name), line) in rows.iter().zip(&names).zip(0_u32..) {
         let top = AXIS_HEIGHT + ROW_HEIGHT * f64::from(line);
         let symbol = symbol(row.status);
-        let (path, name) = (escape_xml(&row.path), escape_xml(name));
+        let (path, name) = (escape_xml(&format_step_path(&row.path)), escape_xml(name));
         let status_label = display::node_status_label(row.status);
         let _ = write!(
             out,

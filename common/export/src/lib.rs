@@ -9,6 +9,7 @@ mod step_functions;
 use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::schedule::Schedule;
+use dagmar_common::step_path::{format_frame_key, format_step_path};
 use dagmar_common::value::Value;
 use dagmar_compiler::{ExportTarget, PipelineElement};
 
@@ -132,12 +133,22 @@ const GENERATED: Limitation = Limitation {
 const ESCAPES: [(char, &str); 5] =
     [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
 
-/// Escapes a step or branch name for an engine. Names never contain `%`.
-fn escape_name(name: &str) -> String {
-    ESCAPES.iter().fold(name.to_owned(), |name, (from, to)| name.replace(*from, to))
+/// Escapes a part of a step path for an engine. Names never contain `%`.
+fn escape(part: String) -> String {
+    ESCAPES.iter().fold(part, |part, (from, to)| part.replace(*from, to))
 }
 
-/// Decodes a dot path that an engine has assembled from escaped names.
+/// The name of a step, as an engine puts it into a step path.
+fn escape_name(name: &str) -> String {
+    escape(format_step_path(name))
+}
+
+/// What an engine appends to the path of a composite for the frame with this key.
+fn frame_suffix(key: &str) -> String {
+    escape(format_frame_key(key))
+}
+
+/// Decodes a step path that an engine has assembled from escaped parts.
 pub fn unescape_path(path: &str) -> String {
     ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| path.replace(from, &to.to_string()))
 }

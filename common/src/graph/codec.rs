@@ -9,7 +9,7 @@ use super::{
     Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
     Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,
     Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section,
-    SectionArgument, Shell, Task, TaskCommand, TaskEnvironment, secrets,
+    SectionArgument, Shell, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -92,6 +92,7 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         fail_fast: graph.fail_fast.iter().map(|section| section.0).collect(),
         conditions: graph.conditions.iter().map(condition_to_wire).collect(),
         approvals: graph.approvals.clone(),
+        step_descriptions: graph.step_descriptions.iter().map(StepDescription::to_wire).collect(),
     }
 }
 

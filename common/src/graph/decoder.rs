@@ -8,7 +8,7 @@ use sha2::Digest as _;
 use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::required_level::RequiredLevel;
-use super::{EdgeKind, Graph, NodeKind, Section};
+use super::{EdgeKind, Graph, NodeKind, Section, StepDescription};
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
@@ -98,8 +98,8 @@ impl StreamingDecoder {
         if is_first && tag != (1 << 3 | VARINT) {
             return Err(malformed("the version is missing"));
         }
-        let repeats = matches!(field, 4..=7 | 10 | 11);
-        if field > 11 || field < self.field || (field == self.field && !repeats) {
+        let repeats = matches!(field, 4..=7 | 10..=12);
+        if field > 12 || field < self.field || (field == self.field && !repeats) {
             return Err(DecodeError::NotCanonical);
         }
         if tag & 7 != if matches!(field, 1 | 8) { VARINT } else { LENGTH } {
@@ -153,6 +153,10 @@ impl StreamingDecoder {
             10 => {
                 let condition = condition_from_wire(decode_canonical(body)?)?;
                 self.graph.conditions.push(condition);
+            }
+            12 => {
+                let description = StepDescription::from_wire(decode_canonical(body)?);
+                self.graph.step_descriptions.push(description);
             }
             _ => {
                 let composite = composite_from_wire(decode_canonical(body)?)?;

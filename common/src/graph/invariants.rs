@@ -47,6 +47,8 @@ pub enum VerifyError {
     Parameter { index: usize, rule: &'static str },
     #[error("condition {index} {rule}")]
     Condition { index: usize, rule: &'static str },
+    #[error("step description {index} {rule}")]
+    StepDescription { index: usize, rule: &'static str },
     #[error("the message of an approval is too long")]
     ApprovalMessage,
     #[error("the time limit is zero")]

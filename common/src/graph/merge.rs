@@ -1,7 +1,7 @@
 //! Merging one graph into another: a nested file, or a dynamic section.
 
 use super::{
-    Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, Task,
+    Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, StepDescription, Task,
     propagate_between_tasks,
 };
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
@@ -45,6 +45,9 @@ impl Graph {
                 .into_iter()
                 .map(|condition| Condition { section: renumber(condition.section), ..condition }),
         );
+        let descriptions = other.step_descriptions.into_iter();
+        self.step_descriptions
+            .extend(descriptions.map(|it| StepDescription { section: renumber(it.section), ..it }));
         first
     }
 
@@ -99,6 +102,8 @@ impl Graph {
         extended
             .conditions
             .extend(self.conditions.iter().filter(|condition| is_new(condition.section)).cloned());
+        let descriptions = self.step_descriptions.iter().filter(|it| is_new(it.section));
+        extended.step_descriptions.extend(descriptions.cloned());
         propagate_between_tasks(&mut extended.tasks);
         extended == *self
     }

@@ -7,6 +7,7 @@ mod codec;
 mod composite;
 mod condition;
 mod decoder;
+mod description;
 mod duplicate_names;
 mod invariants;
 mod merge;
@@ -30,6 +31,7 @@ pub use codec::{
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
 pub use condition::{Condition, FinalizerKind};
+pub use description::StepDescription;
 pub use invariants::{
     MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
     check_step_name, is_env_name, is_image, is_mutex_name,
@@ -68,6 +70,8 @@ pub struct Graph {
     pub conditions: Vec<Condition>,
     /// The message of each approval node, which may be empty.
     pub approvals: Vec<String>,
+    /// In order of section and node.
+    pub step_descriptions: Vec<StepDescription>,
 }
 
 impl Graph {

@@ -1,16 +1,19 @@
 //! Dot paths, which address the steps and frames of a graph: `map.3.step`.
+//!
+//! Users see them through [`crate::step_path`].
 
 use std::borrow::Cow;
 
-use super::{Graph, NodeKind, Task};
+use super::{Graph, NodeKind, StepDescription, Task};
 use crate::ids::{NodeNo, SectionNo};
 
 impl Graph {
-    /// Computes the parent of each section, and sorts the conditions. Must be called last when a
-    /// graph is built.
+    /// Computes the parent of each section, and sorts the conditions and descriptions. Must be
+    /// called last when a graph is built.
     #[must_use]
     pub fn finish(mut self) -> Graph {
         self.conditions.sort_by_key(|condition| (condition.section, condition.node));
+        self.step_descriptions.sort_by_key(StepDescription::sort_key);
         let mut parents = vec![None; self.sections.len()];
         for (number, section) in (0..).map(SectionNo).zip(&self.sections) {
             for node in section.nodes() {

@@ -359,3 +359,35 @@ fn every_rule_of_the_tables_is_checked() {
         assert_eq!(graph.verify().map_err(|error| error.to_string()), Err((*expected).to_owned()));
     }
 }
+
+#[test]
+fn descriptions_are_appended_to_the_bytes_and_verified() {
+    let described = |rows: &[(u32, u32, &str)]| {
+        let description = |&(section, node, text): &(u32, u32, &str)| StepDescription {
+            section: SectionNo(section),
+            node: NodeNo(node),
+            text: text.to_owned(),
+        };
+        Graph { step_descriptions: rows.iter().map(description).collect(), ..map_graph() }
+    };
+    let graph = described(&[(0, 1, "map"), (1, 0, "work")]);
+    assert!(encode(&graph).starts_with(&encode(&map_graph())));
+    assert_eq!(decode(&encode(&graph)).as_ref(), Ok(&graph));
+
+    let mut outer = map_graph();
+    let root = outer.graft(graph, |_, _| TaskNo(0));
+    assert_eq!(outer.step_description(root, NodeNo(1)), Some("map"));
+
+    let long = "x".repeat(crate::limits::STEP_DESCRIPTION_BYTES_MAX + 1);
+    let invalid: [(&[_], _); 5] = [
+        (&[(0, 0, "a"), (0, 0, "b")], "is out of order"),
+        (&[(0, 2, "a")], "belongs to no step"),
+        (&[(2, 0, "a")], "belongs to no step"),
+        (&[(0, 0, "")], "is empty or too long"),
+        (&[(0, 0, &long)], "is empty or too long"),
+    ];
+    for (rows, rule) in invalid {
+        let error = VerifyError::StepDescription { index: rows.len() - 1, rule };
+        assert_eq!(decode(&encode(&described(rows))), Err(error.into()));
+    }
+}

@@ -408,6 +408,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
         return Err(VerifyError::FailFast);
     }
     graph.verify_conditions()?;
+    graph.verify_step_descriptions()?;
     let mut names = HashSet::new();
     for (index, parameter) in graph.parameters.iter().enumerate() {
         if !parameter::is_name(&parameter.name) {

@@ -9,6 +9,7 @@ use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
 use crate::scope::Scope;
+use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
 use crate::value::Value;
 
@@ -239,7 +240,7 @@ impl PrecedingResults {
         format!(
             "{{\"step\": {}, \"item\": {}, \"attempt\": {attempt}, \"reason\": {}, \
              \"last_lines\": {}}}",
-            text(step),
+            text(&format_step_path(step)),
             item.unwrap_or("null"),
             text(reason),
             text(last_lines),

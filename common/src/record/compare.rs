@@ -9,6 +9,7 @@ use crate::artifact::{ArtifactFile, PathPattern};
 use crate::code_identity;
 use crate::graph::{Graph, NodeKind};
 use crate::output::OutputKind;
+use crate::step_path::format_step_path;
 use crate::value::Value;
 
 /// The prefix of [`Difference::name`] for a parameter.
@@ -107,7 +108,7 @@ fn compare_pipelines(graphs: [&Graph; 2], first: &str, differences: &mut Vec<Dif
     paths.sort_by_key(|path| (**path != first, path.is_empty(), *path));
     paths.dedup();
     for path in paths {
-        let display_path = path.replace(".*", "[*]");
+        let display_path = format_step_path(path);
         let qualify = |key: &str| {
             if display_path.is_empty() {
                 key.to_owned()
@@ -169,15 +170,18 @@ fn compare_environments(
             &mut step_differences,
         );
         step_differences.retain(|change| seen.insert(change.values.clone()));
-        let qualify =
-            |item: Difference| Difference { name: format!("{} of {path}", item.name), ..item };
+        let qualify = |item: Difference| Difference {
+            name: format!("{} of {}", item.name, format_step_path(path)),
+            ..item
+        };
         differences.extend(step_differences.into_iter().map(qualify));
         if first == Some(&***path) {
             let worker =
                 |node: &NodeRecord| node.attempts.last().map(|item| item.worker.to_string());
             let values = [worker(left), worker(right)];
             if values[0] != values[1] {
-                differences.push(Difference { name: format!("worker of {path}"), values });
+                let name = format!("worker of {}", format_step_path(path));
+                differences.push(Difference { name, values });
             }
             return;
         }

@@ -4,6 +4,7 @@ use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
 use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
+use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
 
 /// The spelling in Magnus's run logs, extended for states that they lack.
@@ -67,6 +68,7 @@ pub fn paused(by: &str) -> String {
 
 /// The state of a run that waits for approvals, given the first such step and their total number.
 pub fn awaiting_approval(step: &str, total: usize) -> String {
+    let step = format_step_path(step);
     match total {
         0 | 1 => format!("waits for approval: {step}"),
         _ => format!("waits for {total} approvals: {step}, …"),

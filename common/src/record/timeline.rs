@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::json::StepIndex;
 use super::{AttemptRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold};
 use crate::graph::{Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
@@ -28,6 +29,8 @@ pub struct Timeline {
     pub rows: Vec<TimelineRow>,
     /// The number of rows in this part with the requested statuses.
     pub total: u64,
+    /// The description of the step at the requested path; empty if it has none.
+    pub description: String,
 }
 
 /// A step, or a frame of a composite.
@@ -68,7 +71,9 @@ pub fn timeline<E>(
     builder.compute_ready_times();
     let rows = builder.rows.into_iter().zip(builder.on_page);
     let rows = rows.filter_map(|(row, is_on_page)| is_on_page.then_some(row)).collect();
-    Ok(Timeline { rows, total: builder.total as u64 })
+    let index = (!graph.step_descriptions.is_empty()).then(|| StepIndex::of(graph));
+    let description = index.and_then(|index| index.description(&query.path)).unwrap_or_default();
+    Ok(Timeline { rows, total: builder.total as u64, description: description.to_owned() })
 }
 
 /// Builds the rows of one part of a run from its entries.

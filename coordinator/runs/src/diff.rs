@@ -6,6 +6,7 @@ use dagmar_api::{RunAccess, RunLog};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::compare::{ComparedRun, Difference, PACKAGES_PREFIX, compare};
+use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 
 use crate::inputs::InputFiles;
@@ -39,7 +40,7 @@ pub(crate) fn diff(
     };
     let omitted_step_count = comparison.steps.len().saturating_sub(max_steps) as u64;
     let steps = comparison.steps.into_iter().take(max_steps).map(|(path, differences)| {
-        v1::StepDifference { path: path.to_string(), differences: to_messages(differences) }
+        v1::StepDifference { path: format_step_path(&path), differences: to_messages(differences) }
     });
     Ok(v1::DiffRunsResponse {
         causes: to_messages(causes),

@@ -11,6 +11,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_common::value::Value;
 use dagmar_compiler::{ConditionBindings, ConditionEvaluator};
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
@@ -38,7 +39,7 @@ pub(crate) fn plan(
     };
     let mut skipped = skipped_steps(submission, &graph);
     for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
-        if let Some(reason) = skipped.remove(&step.path) {
+        if let Some(reason) = skipped.remove(&to_dot_path(&step.path)) {
             step.set_action(StepAction::Skip);
             (step.rerun_count, step.reasons) = (0, vec![reason]);
         }
@@ -70,6 +71,7 @@ fn plan_from_cache(
             None => (StepAction::Run, Vec::from_iter(task.cache.then(|| UNLESS_CACHED.to_owned()))),
         };
         let reused_count = (action == StepAction::Reuse).into();
+        let path = format_step_path(&path);
         v1::PlannedStep { path, action: action.into(), reused_count, reasons, ..Default::default() }
     };
     let mut steps = graph.steps();
@@ -201,7 +203,7 @@ fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::Worke
     let (capacities, tasks): (Vec<_>, BTreeMap<_, _>) =
         (capacities.collect(), graph.steps().collect());
     for step in &mut plan.steps {
-        let Some(task) = tasks.get(&step.path) else { continue };
+        let Some(task) = tasks.get(&to_dot_path(&step.path)) else { continue };
         let requirements = task.requirements();
         for (worker, amounts, labels) in &capacities {
             if task.resources.cpu_millis <= worker.cpu_millis && requirements.fits(amounts, labels)

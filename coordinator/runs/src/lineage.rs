@@ -6,6 +6,7 @@ use dagmar_api::{RunLog, RunService};
 use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::record::run_filter::ListRunsQuery;
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_proto::v1;
 
@@ -47,10 +48,10 @@ pub(crate) fn search(
                 return Ok(());
             }
             if is_consumer {
-                lineage.consumers.push(step.path.to_string());
+                lineage.consumers.push(format_step_path(&step.path));
             }
             if output.is_some() {
-                let step = step.path.to_string();
+                let step = format_step_path(&step.path);
                 lineage.producers.push(v1::ArtifactProducer { step, artifact: output, inputs });
             }
             Ok(())

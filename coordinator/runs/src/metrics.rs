@@ -7,6 +7,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_metrics;
+use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 
 use crate::steps::for_each_step;
@@ -39,7 +40,7 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
     })?;
     let metrics = series.into_iter().map(|((step, name), mut points)| {
         points.sort_by_key(|point| point.position);
-        v1::MetricSeries { step, name, points }
+        v1::MetricSeries { step: format_step_path(&step), name, points }
     });
     let parameters = record.initial_parameters.iter();
     let parameters =

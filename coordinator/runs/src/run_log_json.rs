@@ -7,6 +7,7 @@ use dagmar_api::{JsonChunks, RunAccess, RunLog, StepFilter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
+use dagmar_common::step_path::parse_step_path;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_proto::v1;
@@ -22,6 +23,7 @@ pub(crate) fn stream(
 ) -> Result<JsonChunks, Error> {
     let v1::GetRunLogRequest { run_id, path, attempt } = request;
     let run = check_run_id(&run_id)?;
+    let path = parse_step_path(&path)?;
     let filter =
         StepFilter::new((!path.is_empty()).then_some(path), (attempt > 0).then_some(attempt));
     let run_log = runs.run_log(&run)?;

@@ -2,12 +2,11 @@
 
 use dagmar_api::RunService;
 use dagmar_diagram::{SvgLinks, draw};
-use dagmar_proto::convert::{timeline_query, timeline_response};
+use dagmar_proto::convert::{timeline_query, timeline_response, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
 use tonic::{Request, Response, Status};
 
-use super::handlers::malformed_status;
 use super::runs::{RunGrpc, parse_run_id};
 
 #[tonic::async_trait]
@@ -18,7 +17,7 @@ impl DiagramService for RunGrpc {
     ) -> Result<Response<v1::GetTimelineResponse>, Status> {
         let request = request.into_inner();
         let run = parse_run_id(&request.run_id)?;
-        let query = timeline_query(request).map_err(malformed_status)?;
+        let query = timeline_query(request).map_err(|error| to_status(&error))?;
         let response = self.blocking(move |runs| {
             let summary = runs.summary(&run)?;
             let timeline = runs.timeline(&run, &query)?;

@@ -14,6 +14,7 @@ use dagmar_common::ids::{LogIndex, RunId, check_run_id};
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::watch::{LogQuery, WatchDetail};
 use dagmar_common::record::{RunLogEntry, Submission};
+use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_daemon::panics::isolated;
 use dagmar_proto::convert::{list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
@@ -196,7 +197,7 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
         let request = request.into_inner();
         let query = LogQuery {
-            path: (!request.path.is_empty()).then(|| request.path.into()),
+            path: parse_optional_path(&request.path)?.map(Into::into),
             attempt: (request.attempt > 0).then_some(request.attempt),
             follow: request.follow,
             stop_at_step_end: request.stop_at_step_end,
@@ -332,10 +333,10 @@ impl run_service_server::RunService for RunGrpc {
             return Err(to_status(&error.with_detail(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
         }
         let run = parse_run_id(&run_id)?;
-        let path = (!path.is_empty()).then_some(path);
+        let path = parse_optional_path(&path)?;
         let approval = ApprovalRequest { path, is_approved: !reject, user, comment };
         let path = self.blocking(move |runs| runs.approve(&run, &approval)).await?;
-        Ok(Response::new(v1::ApproveStepResponse { path: path.to_string() }))
+        Ok(Response::new(v1::ApproveStepResponse { path: format_step_path(&path) }))
     }
 
     async fn retry_run(
@@ -356,7 +357,8 @@ impl run_service_server::RunService for RunGrpc {
                 None if request.original => RetrySource::Original,
                 None => RetrySource::Recorded,
             };
-            let selection = RetrySelection::new(steps.into_iter().collect(), request.all_failed);
+            let steps = steps.iter().map(|step| parse_step_path(step)).collect::<Result<_, _>>()?;
+            let selection = RetrySelection::new(steps, request.all_failed);
             let submitter = Some(submitter);
             let retry =
                 RetryRequest { request: id, run, selection, source, keep_successful, submitter };
@@ -414,7 +416,7 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::ExplainRunResponse>, Status> {
         let request = request.into_inner();
         let run = parse_run_id(&request.run_id)?;
-        let path = (!request.path.is_empty()).then_some(request.path);
+        let path = parse_optional_path(&request.path)?;
         let reasons = self.blocking(move |runs| runs.explain(&run, path.as_deref())).await?;
         Ok(Response::new(v1::ExplainRunResponse {
             explanations: reasons.into_iter().map(Into::into).collect(),
@@ -471,6 +473,12 @@ fn next_entries(
         entries.push((&entry).into());
     }
     Ok((!entries.is_empty()).then_some(v1::RunLogEntries { entries }))
+}
+
+/// The dot path for the `path` of a request; None if it is empty.
+fn parse_optional_path(path: &str) -> Result<Option<String>, Status> {
+    let path = parse_step_path(path).map_err(|error| to_status(&error))?;
+    Ok((!path.is_empty()).then_some(path))
 }
 
 /// Run ids name directories, so a request with anything else is refused.

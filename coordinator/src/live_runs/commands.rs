@@ -12,6 +12,7 @@ use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
 use dagmar_common::record::{self, RunSummary, Submission};
+use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_coordinator_core::command::{Command, ImportRun, RetryStep, StagedPart, SubmitRun};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::query::{self, RunningTrials};
@@ -338,7 +339,7 @@ fn approval_mismatch_error(
     decision: &ApprovalRequest,
     pending: &[query::PendingApproval],
 ) -> Error {
-    let message = match (&decision.path, pending) {
+    let message = match (decision.path.as_deref().map(format_step_path), pending) {
         (Some(path), _) => format!("{run}/{path} waits for no approval"),
         (None, []) => format!("{run} waits for no approval"),
         (None, all) => format!("{} steps of {run} wait for an approval", all.len()),
@@ -349,7 +350,7 @@ fn approval_mismatch_error(
         pending => pending.iter().take(LISTED_APPROVALS_MAX).fold(error, |error, approval| {
             error.with_help(format!(
                 "dagmar approve {}",
-                shell_quote(&format!("{run}/{}", approval.path))
+                shell_quote(&format_step_reference(run, &approval.path))
             ))
         }),
     }

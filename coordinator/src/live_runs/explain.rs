@@ -9,6 +9,7 @@ use dagmar_common::record::display::{
     self, format_amount, format_count, format_cpus, format_requirements,
 };
 use dagmar_common::record::watch::Explanation;
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::query::{UnschedulableReason, WaitReason};
 
@@ -79,7 +80,7 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
         }
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
     };
-    steps.into_iter().map(line).collect()
+    steps.into_iter().map(|(step, reason)| line((format_step_path(&step), reason))).collect()
 }
 
 fn render_reason(
@@ -153,6 +154,7 @@ fn render_reason(
         WaitReason::Upstream { step, status: NodeStatus::Leased }
             if liveness == Liveness::Interrupted =>
         {
+            let step = format_step_path(&step);
             format!("it waits for {step}, which was interrupted")
         }
         WaitReason::Running { attempt, .. } | WaitReason::Mutex { attempt, .. }
@@ -180,6 +182,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format!("it has ended: {}", display::node_status_label(status))
         }
         WaitReason::Upstream { step, status } => {
+            let step = format_step_path(&step);
             format!("it waits for {step}, which is {}", display::node_status_label(status))
         }
         WaitReason::ItemPending { noun, open, next } => {

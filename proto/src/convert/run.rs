@@ -7,6 +7,7 @@ use dagmar_common::record::{
     ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RepeatedFrames, RunLogEntry,
     RunRecord, RunSummary, Submission,
 };
+use dagmar_common::step_path::{format_step_path, to_dot_path};
 
 use super::MalformedMessage;
 use super::scalars::{
@@ -153,12 +154,12 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
         let entry = match entry {
             RunLogEntry::Node(node) => Wire::Node(node.into()),
             RunLogEntry::Frame(frame) => Wire::Frame(v1::FrameRecord {
-                path: frame.path.to_string(),
+                path: format_step_path(&frame.path),
                 label: frame.label.to_string(),
                 status: node_status_to_wire(frame.status),
             }),
             RunLogEntry::Repeated(repeated) => Wire::RepeatedFrames(v1::RepeatedFrames {
-                composite: repeated.composite.to_string(),
+                composite: format_step_path(&repeated.composite),
                 first_index: repeated.first_index,
                 count: repeated.count,
                 labels: repeated.labels.iter().map(ToString::to_string).collect(),
@@ -178,7 +179,7 @@ impl TryFrom<v1::RunLogEntry> for RunLogEntry {
         Ok(match required(message.entry, "entry")? {
             Wire::Node(node) => RunLogEntry::Node(node.try_into()?),
             Wire::Frame(frame) => RunLogEntry::Frame(FrameRecord {
-                path: frame.path.into(),
+                path: to_dot_path(&frame.path).into(),
                 label: frame.label.into(),
                 status: node_status_from_wire(frame.status)?,
             }),
@@ -193,7 +194,7 @@ fn repeated_frames_from_wire(
     message: v1::RepeatedFrames,
 ) -> Result<RepeatedFrames, MalformedMessage> {
     let repeated = RepeatedFrames {
-        composite: message.composite.into(),
+        composite: to_dot_path(&message.composite).into(),
         first_index: message.first_index,
         count: message.count,
         labels: message.labels.into_iter().map(Into::into).collect(),
@@ -206,7 +207,7 @@ fn repeated_frames_from_wire(
 impl From<&NodeRecord> for v1::NodeRecord {
     fn from(node: &NodeRecord) -> Self {
         v1::NodeRecord {
-            path: node.path.to_string(),
+            path: format_step_path(&node.path),
             status: node_status_to_wire(node.status),
             reason: node.reason.to_string(),
             attempts: node.attempts.iter().map(Into::into).collect(),
@@ -231,7 +232,7 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
     fn try_from(message: v1::NodeRecord) -> Result<Self, MalformedMessage> {
         let attempts = message.attempts.into_iter().map(TryInto::try_into);
         Ok(NodeRecord {
-            path: message.path.into(),
+            path: to_dot_path(&message.path).into(),
             status: node_status_from_wire(message.status)?,
             reason: message.reason.into(),
             attempts: attempts.collect::<Result<_, _>>()?,

@@ -1,8 +1,10 @@
 //! Conversion of timelines.
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, TimelineRow};
 use dagmar_common::record::{AttemptRecord, RunSummary};
+use dagmar_common::step_path::{format_step_path, parse_step_path, to_dot_path};
 
 use super::MalformedMessage;
 use super::scalars::{
@@ -15,12 +17,13 @@ use crate::v1;
 const PAGE_SIZE_DEFAULT: u32 = 200;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
-pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, MalformedMessage> {
+pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, Error> {
     let limit = if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size };
     let statuses = request.statuses.into_iter().map(node_status_from_wire);
+    let statuses = statuses.collect::<Result<_, _>>();
     Ok(TimelineQuery {
-        path: request.path,
-        statuses: statuses.collect::<Result<_, _>>()?,
+        path: parse_step_path(&request.path)?,
+        statuses: statuses.map_err(|error| Error::new(Code::Usage, error.to_string()))?,
         offset: usize::try_from(request.offset).unwrap_or(usize::MAX),
         limit: limit.min(PAGE_SIZE_MAX) as usize,
     })
@@ -29,7 +32,7 @@ pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, 
 pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRequest {
     v1::GetTimelineRequest {
         run_id: run.as_str().to_owned(),
-        path: query.path.clone(),
+        path: format_step_path(&query.path),
         statuses: query.statuses.iter().map(|status| node_status_to_wire(*status)).collect(),
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         offset: query.offset as u64,
@@ -38,7 +41,7 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
 
 pub fn timeline_from_wire(response: v1::GetTimelineResponse) -> Result<Timeline, MalformedMessage> {
     let rows = response.rows.into_iter().map(TimelineRow::try_from).collect::<Result<_, _>>()?;
-    Ok(Timeline { rows, total: response.total_size })
+    Ok(Timeline { rows, total: response.total_size, description: response.description })
 }
 
 /// Values can be large, so only the row at `path` includes them.
@@ -59,13 +62,14 @@ pub fn timeline_response(
         summary: Some(summary.into()),
         rows: timeline.rows.iter().map(row).collect(),
         total_size: timeline.total,
+        description: timeline.description.clone(),
     }
 }
 
 impl From<&TimelineRow> for v1::TimelineRow {
     fn from(row: &TimelineRow) -> Self {
         v1::TimelineRow {
-            path: row.path.to_string(),
+            path: format_step_path(&row.path),
             label: row.label.to_string(),
             status: node_status_to_wire(row.status),
             reason: row.reason.to_string(),
@@ -86,7 +90,7 @@ impl TryFrom<v1::TimelineRow> for TimelineRow {
     fn try_from(row: v1::TimelineRow) -> Result<Self, MalformedMessage> {
         let attempts = row.attempts.into_iter().map(AttemptRecord::try_from);
         Ok(TimelineRow {
-            path: row.path.into(),
+            path: to_dot_path(&row.path).into(),
             label: row.label.into(),
             status: node_status_from_wire(row.status)?,
             reason: row.reason.into(),

@@ -5,6 +5,7 @@ use dagmar_common::record::watch::{
     AttemptEnd, Explanation, LogEnd, LogFragment, LogStream, RunChange, RunProgress, StepChange,
     StepProgress,
 };
+use dagmar_common::step_path::{format_step_path, to_dot_path};
 
 use super::MalformedMessage;
 use super::scalars::{
@@ -57,7 +58,7 @@ impl From<&StepChange> for v1::StepChange {
     fn from(step: &StepChange) -> Self {
         v1::StepChange {
             time: Some(timestamp(step.at)),
-            path: step.path.to_string(),
+            path: format_step_path(&step.path),
             status: node_status_to_wire(step.status),
             attempt: step.attempt,
             ended: step.ended.as_ref().map(|ended| v1::AttemptEnd {
@@ -89,7 +90,7 @@ impl TryFrom<v1::StepChange> for StepChange {
         };
         Ok(StepChange {
             at: wall_time(&required(message.time, "time")?),
-            path: message.path.into(),
+            path: to_dot_path(&message.path).into(),
             status: node_status_from_wire(message.status)?,
             attempt: message.attempt,
             ended: message.ended.map(ended).transpose()?,
@@ -103,7 +104,7 @@ impl TryFrom<v1::StepChange> for StepChange {
 impl From<&RunProgress> for v1::GetProgressResponse {
     fn from(progress: &RunProgress) -> Self {
         let step = |step: &StepProgress| v1::StepProgress {
-            name: step.name.to_string(),
+            name: format_step_path(&step.name),
             status: node_status_to_wire(step.status),
             attempt: step.attempt,
             start_time: step.started_at.map(timestamp),
@@ -127,7 +128,7 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
     fn try_from(message: v1::GetProgressResponse) -> Result<Self, MalformedMessage> {
         let step = |step: v1::StepProgress| {
             Ok(StepProgress {
-                name: step.name.into(),
+                name: to_dot_path(&step.name).into(),
                 status: node_status_from_wire(step.status)?,
                 attempt: step.attempt,
                 started_at: step.start_time.as_ref().map(wall_time),
@@ -149,7 +150,7 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
 impl From<LogFragment> for v1::ReadLogsResponse {
     fn from(fragment: LogFragment) -> Self {
         v1::ReadLogsResponse {
-            path: fragment.path.to_string(),
+            path: format_step_path(&fragment.path),
             attempt: fragment.attempt,
             is_stderr: fragment.stream == LogStream::Stderr,
             data: fragment.bytes,
@@ -167,7 +168,7 @@ impl From<LogFragment> for v1::ReadLogsResponse {
 impl From<v1::ReadLogsResponse> for LogFragment {
     fn from(message: v1::ReadLogsResponse) -> Self {
         LogFragment {
-            path: message.path.into(),
+            path: to_dot_path(&message.path).into(),
             attempt: message.attempt,
             stream: if message.is_stderr { LogStream::Stderr } else { LogStream::Stdout },
             at: message.time.as_ref().map(wall_time),
@@ -184,13 +185,13 @@ impl From<v1::ReadLogsResponse> for LogFragment {
 impl From<Explanation> for v1::Explanation {
     fn from(explanation: Explanation) -> Self {
         let Explanation { path, message, details, awaiting_approval } = explanation;
-        v1::Explanation { path: path.to_string(), message, details, awaiting_approval }
+        v1::Explanation { path: format_step_path(&path), message, details, awaiting_approval }
     }
 }
 
 impl From<v1::Explanation> for Explanation {
     fn from(explanation: v1::Explanation) -> Self {
         let v1::Explanation { path, message, details, awaiting_approval } = explanation;
-        Explanation { path: path.into(), message, details, awaiting_approval }
+        Explanation { path: to_dot_path(&path).into(), message, details, awaiting_approval }
     }
 }

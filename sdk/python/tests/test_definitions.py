@@ -49,6 +49,19 @@ def test_options_can_be_assigned_as_attributes() -> None:
     assert (keys["timeout"], keys["returns"]) == ("2s", ["x"])
 
 
+def test_every_kind_of_step_takes_a_description() -> None:
+    steps = [
+        ShellTask("shell", "true", description="shell"),
+        PythonTask("python", "json:dumps", description="python"),
+        Parallel("parallel", {"b": Stub("inner")}, description="parallel"),
+        dagmar.Approval("approval", description="approval"),
+        Stub("stub", description="stub"),
+        dagmar.Success("end", description="end"),
+    ]
+    document = Pipeline(steps).document()["steps"]
+    assert [document[step.name]["description"] for step in steps] == [step.name for step in steps]
+
+
 def test_warm_steps_can_be_turned_off() -> None:
     assert Pipeline([Stub("a")], warm=False).document()["warm"] is False
     assert "warm" not in Pipeline([Stub("a")]).document()

@@ -84,7 +84,7 @@ def test_map_collects_the_objects_of_all_items(project: Project) -> None:
     """
     project.run(pipeline, "--isolated")
     assert project.logs("all") == "[10, 20, 30] [10, 20, 30]\n"
-    assert project.logs("one.1.show") == "Model 20\n"
+    assert project.logs("one[1].show") == "Model 20\n"
     assert project.logs("show") == "Model 30\n"
     assert project.logs("after") == "3\n"
 
@@ -111,7 +111,7 @@ def test_object_lives_as_long_as_a_parameter_refers_to_it(project: Project) -> N
           s: {steps: {c: *make, count: {<<: *count, needs: [c]}}}
     """)
     assert project.logs("s.dag.count") == "{'b'} {'s.dag.c'} 2\n"
-    nested = [[{"o.0.i.0.m"}, {"o.0.i.1.m"}], [{"o.1.i.0.m"}, {"o.1.i.1.m"}]]
+    nested = [[{"o[0].i[0].m"}, {"o[0].i[1].m"}], [{"o[1].i[0].m"}, {"o[1].i[1].m"}]]
     assert project.logs("all") == f"None {nested} 4\n"
     stages = [entry["stage"] for entry in project.run_log()["steps"]["b"]["data_catalog"]]
     assert stages.count("put") == 1

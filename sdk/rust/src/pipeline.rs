@@ -96,6 +96,12 @@ impl Step {
         Step(Keys::default()).with("type", "parallel").with_raw("branches", keys.to_json())
     }
 
+    /// Says what the step does, for `dagmar show`, the web UI and diagrams.
+    #[must_use]
+    pub fn description(self, text: &str) -> Self {
+        self.with("description", text)
+    }
+
     /// Starts the step when all of these have succeeded.
     #[must_use]
     pub fn needs<'a>(self, steps: impl IntoIterator<Item = &'a str>) -> Self {
@@ -121,13 +127,14 @@ mod tests {
     fn steps_keep_their_order_in_the_file() {
         let inner = Steps::default().add("work", Step::program(["a", "b c"]).with("retry", 3));
         let steps = Steps::default()
-            .add("z", Step::shell("echo \"$x\""))
+            .add("z", Step::shell("echo \"$x\"").description("d"))
             .add("each", Step::map("items", "item", inner.clone()).needs(["z"]))
             .add("both", Step::parallel([("one", inner)]).with("when", "params.x > 1"));
         let pipeline = Pipeline::new("p", steps).parameter("x", 2).with("time_limit", "1h");
         let work = r#"{"steps":{"work":{"command":["a","b c"],"retry":3}}}"#;
         let expected = [
-            r#"{"name":"p","steps":{"z":{"command":"echo \"$x\""},"each":{"type":"map","#,
+            r#"{"name":"p","steps":{"z":{"command":"echo \"$x\"","description":"d"},"#,
+            r#""each":{"type":"map","#,
             r#""iterate_on":"items","iterate_as":"item","branch":"#,
             work,
             r#","needs":["z"]},"both":{"type":"parallel","branches":{"one":"#,

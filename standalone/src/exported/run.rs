@@ -13,6 +13,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialName;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
 use dagmar_common::record::{NodeRecord, NodeStatus, Submission};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
@@ -437,11 +438,13 @@ fn strip_limits(graph: &mut Graph) {
 
 /// The record of a step in a composite that ended without it.
 fn skipped_record(path: &str, composite: &str) -> StepRecord {
+    let composite = format_step_path(composite);
     let reason = format!("{composite} has ended without it");
     StepRecord { node: empty_record(path, NodeStatus::Skipped, &reason), log: None }
 }
 
 fn no_such_step(path: &str) -> Error {
+    let path = format_step_path(path);
     Error::new(Code::NotFound, format!("the run has no step {path}"))
         .with_help("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
 }

@@ -29,22 +29,22 @@ fn a_pipeline_and_its_runs_are_drawn() {
     let file = draw(&["graph", "pipeline.yaml"]);
     assert!(file.starts_with("flowchart LR\n  s0_0[\"load\"]\n"), "{file}");
     let svg = draw(&["graph", "pipeline.yaml", "-o", "svg"]);
-    assert!(svg.starts_with("<svg") && svg.contains("each.*.work &amp; rest"), "{svg}");
+    assert!(svg.starts_with("<svg") && svg.contains("each[*].work &amp; rest"), "{svg}");
     assert!(draw(&["graph", "pipeline.yaml", "-o", "dot"]).starts_with("digraph"));
 
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let svg = draw(&["graph", "r", "-o", "svg"]);
-    let summary = "1 failed, 1 done\neach.1.work &amp; rest: exit 1: &lt;n&gt; is 5";
-    assert!(svg.contains(&format!("each.*.work &amp; rest: {summary}")), "{svg}");
+    let summary = "1 failed, 1 done\neach[1].work &amp; rest: exit 1: &lt;n&gt; is 5";
+    assert!(svg.contains(&format!("each[*].work &amp; rest: {summary}")), "{svg}");
     let timeline = draw(&["graph", "--timeline", "r"]);
     assert!(timeline.contains("<title>each: failed</title>"), "{timeline}");
     let items = draw(&["graph", "--timeline", "r/each"]);
-    assert!(items.contains("1: 5") && items.contains("class=\"bar failed\""), "{items}");
+    assert!(items.contains("each[1]: 5") && items.contains("class=\"bar failed\""), "{items}");
     let html = draw(&["graph", "--timeline", "r", "-o", "html"]);
     assert_eq!(html.matches("<svg").count(), 2, "{html}");
     assert!(html.contains("&lt;n> is 5") && html.ends_with("</html>\n"), "{html}");
-    assert!(html.contains("<li>each.1.work &amp; rest: failed: exit 1"), "{html}");
-    assert!(html.contains("<title>each.1.work &amp; rest: failed</title>"), "{html}");
+    assert!(html.contains("<li>each[1].work &amp; rest: failed: exit 1"), "{html}");
+    assert!(html.contains("<title>each[1].work &amp; rest: failed</title>"), "{html}");
     let missing = project.dagmar(&["graph", "--timeline", "r/no"]);
     assert_eq!((missing.code, missing.out.as_str()), (Some(7), ""), "{}", missing.err);
 

@@ -109,9 +109,9 @@ dag:
     let output = project.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
     for (step, expected) in [
-        ("each.0.one", "{\"chunk\": \"a.b\"} t 1\n"),
-        ("each.1.one", "{\"chunk\": \"x/y\"} t 1\n"),
-        ("each.3.one", "{\"chunk\": {\"k\": 2}} t 1\n"),
+        ("each[0].one", "{\"chunk\": \"a.b\"} t 1\n"),
+        ("each[1].one", "{\"chunk\": \"x/y\"} t 1\n"),
+        ("each[3].one", "{\"chunk\": {\"k\": 2}} t 1\n"),
         ("tell", "42, a b, {\"k\": 2}\n"),
     ] {
         let logs = project.dagmar(&["logs", &format!("a/{step}")]);

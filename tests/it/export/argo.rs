@@ -219,7 +219,7 @@ steps:
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
+    assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds[0].a").count(), 1);
 }
 
 #[test]

@@ -110,10 +110,10 @@ fn a_collector_gets_the_trace_of_a_run() {
     };
     let is_below =
         |inner: &str, outer: &str| named(inner)["parentSpanId"] == named(outer)["spanId"];
-    assert!(is_below("each.1.work", "each.1") && is_below("each.1", "each"));
+    assert!(is_below("each[1].work", "each[1]") && is_below("each[1]", "each"));
     assert!(is_below("each", "pipeline.yaml") && is_below("say", "pipeline.yaml"));
-    assert_eq!(named("each.0.work")["status"]["code"], 1);
-    assert_eq!(named("each.1.work")["status"]["message"], "exit 1");
+    assert_eq!(named("each[0].work")["status"]["code"], 1);
+    assert_eq!(named("each[1].work")["status"]["message"], "exit 1");
     let say = named("say");
     let (trace, span) = (say["traceId"].as_str(), say["spanId"].as_str());
     let expected = format!("00-{}-{}-01\n", trace.unwrap_or(""), span.unwrap_or(""));

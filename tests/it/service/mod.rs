@@ -1,9 +1,11 @@
 //! The conformance suite of `RunService`: every test runs against a directory and a cluster.
 
+mod descriptions;
 mod inspection;
 mod lifecycle;
 mod retention;
 mod retry;
+mod step_paths;
 
 use std::sync::Arc;
 

@@ -19,7 +19,7 @@ pub const QUERIES: [(&str, &str); 6] = [
     ("SELECT attempt, reason FROM attempts WHERE step = 'last' ORDER BY 1", "1|exit 3\n2|exit 3"),
     (
         "SELECT step, value FROM metrics WHERE name = 'score' ORDER BY 2",
-        "each.1.fit|0.25\neach.0.fit|0.5",
+        "each[1].fit|0.25\neach[0].fit|0.5",
     ),
     ("SELECT path, bytes FROM files", "out.txt|2"),
     ("SELECT at_start FROM parameters WHERE name = 'note'", "tab\tand\nline"),

@@ -19,6 +19,7 @@ use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::limits::LOG_BYTES_MAX;
+use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::packed::PackedStrings;
@@ -401,7 +402,7 @@ impl TrialRunner {
         };
         let write_failed = |error| StartRefusal::write_failed("the mutexes", &error);
         let file = mutexes::file(directory, name).map_err(write_failed)?;
-        let holder = format!("{}/{}", start.name.run_id, start.name.path);
+        let holder = format_step_reference(&start.name.run_id, &start.name.path);
         let mut lock = PackedStrings::new();
         let is_valid = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());
         if is_valid {

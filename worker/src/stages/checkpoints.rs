@@ -14,6 +14,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, StartTrial};
+use dagmar_common::step_path::format_step_path;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, read_text_file};
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,7 @@ impl Workspaces {
             .and_then(|()| self.unpack_checkpoint(key, &directory))
         {
             Err(error) if is_staging_failure(&error) => return Err(error),
-            Err(error) => warn!("{} starts anew: {error}", start.name.path),
+            Err(error) => warn!("{} starts anew: {error}", format_step_path(&start.name.path)),
             Ok(()) => {}
         }
         let (key, patterns) = (key.to_string(), start.task.keep.clone());

@@ -18,6 +18,7 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Outcome, OutputSource, OutputValue, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
+use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
 use dagmar_common::{code_identity, large_value};
 use dagmar_storage::{PACKAGE_PREFIX, PYTHON_PREFIX, ResultCache, SALT};
@@ -133,7 +134,7 @@ impl Workspaces {
             return None;
         }
         let found = self.find(start, workspace.unwrap_or(&self.root)).inspect_err(|error| {
-            warn!("{} has no result to take: {error}", start.name.path);
+            warn!("{} has no result to take: {error}", format_step_path(&start.name.path));
         });
         let outputs = found.ok().flatten()?;
         Some(Outcome {
@@ -150,7 +151,8 @@ impl Workspaces {
         let conflicts = match self.look_up(start, &cache_key, &snapshot)? {
             Lookup::Miss(conflicts) => conflicts,
             Lookup::Hit(entry) => {
-                let from = serde_json::json!({ "from": format!("{}/{}", entry.run, entry.step) });
+                let from =
+                    serde_json::json!({ "from": format_step_reference(&entry.run, &entry.step) });
                 let mut outputs = entry.outputs();
                 insert_sorted(&mut outputs, annotation(&from));
                 if self.restore(&outputs, &snapshot).is_ok() {
@@ -165,7 +167,7 @@ impl Workspaces {
                 let changed = || latest.changes(&start.task, &cache_key, &snapshot, &conflicts);
                 let changed = run_as::impersonate(changed);
                 serde_json::json!({
-                    "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
+                    "since": format_step_reference(&latest.run, &latest.step), "changed": changed,
                 })
             }
         };
@@ -288,7 +290,7 @@ impl Workspaces {
             )
         });
         if let Err(error) = stored_result {
-            warn!("the result of {} is not kept: {error}", start.name.path);
+            warn!("the result of {} is not kept: {error}", format_step_path(&start.name.path));
         }
         insert_sorted(&mut outcome.outputs, annotation);
     }

@@ -20,6 +20,7 @@ use dagmar_common::lease::{PrecedingResults, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
 use dagmar_common::{artifact, large_value, trace_ids};
 use dagmar_supervisor::packed::PackedStrings;
@@ -514,9 +515,9 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
 fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let name = &start.name;
     let mut entries = PackedStrings::new();
-    let key = format!("{}/{}", name.run_id, name.path);
+    let key = format_step_reference(&name.run_id, &name.path);
     entries.push_entry("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
-    entries.push_entry("DAGMAR_STEP", name.path.as_bytes());
+    entries.push_entry("DAGMAR_STEP", format_step_path(&name.path).as_bytes());
     for variable in ["DAGMAR_ATTEMPT", "MAGNUS_STEP_ATTEMPT", "RUNNABLE_STEP_ATTEMPT"] {
         entries.push_entry(variable, name.attempt.to_string().as_bytes());
     }

@@ -64,8 +64,8 @@ pub fn a_task_gets_the_documented_environment() {
     let expected = [
         "calm-run calm-run calm-run",
         "nightly nightly nightly 1",
-        "square.2.step 2 1 5",
-        "calm-run/square.2.step:1 calm-run/square.2.step",
+        "square[2].step 2 1 5",
+        "calm-run/square[2].step:1 calm-run/square[2].step",
         "kept unset",
         "Ada L \"Ada L\" true [1, 2.5] true",
         "\"broken\"",

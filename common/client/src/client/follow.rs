@@ -9,6 +9,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
+use dagmar_common::step_path::format_step_path;
 use dagmar_proto::convert::is_transport_error;
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -304,7 +305,7 @@ impl ResumableStream for OutputStream {
         self.to_skip = self.delivered.clone();
         let request = v1::ReadLogsRequest {
             run_id: self.run.as_str().to_owned(),
-            path: self.query.path.as_deref().unwrap_or_default().to_owned(),
+            path: format_step_path(self.query.path.as_deref().unwrap_or_default()),
             attempt: self.query.attempt.unwrap_or(0),
             follow: self.query.follow,
             stop_at_step_end: self.query.stop_at_step_end,

@@ -68,7 +68,7 @@ impl Client {
             let response = self.call(|_| async move { service.get_timeline(request).await })?;
             let page = timeline_from_wire(response).map_err(malformed_error)?;
             let is_last = page.rows.is_empty();
-            timeline.total = page.total;
+            (timeline.total, timeline.description) = (page.total, page.description);
             timeline.rows.extend(page.rows);
             if is_last || timeline.rows.len() >= query.limit.min(page.total as usize) {
                 return Ok(timeline);

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
-    Section, SectionBuilder, Task, propagate_between_tasks,
+    Section, SectionBuilder, StepDescription, Task, propagate_between_tasks,
 };
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use symbols::SymbolTable;
@@ -82,7 +82,10 @@ impl Lowering {
         let mut section = SectionBuilder::default();
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
             let kind = self.kind(step.kind, report);
-            section.node(step.name.value, kind, is_head);
+            let node = section.node(step.name.value, kind, is_head);
+            if let Some(text) = step.description.map(str::to_owned) {
+                self.graph.step_descriptions.push(StepDescription { section: number, node, text });
+            }
         }
         for (name, kind) in implied {
             section.node(name, kind, false);

@@ -85,8 +85,7 @@ impl<'t> CompositeReader<'_, 't> {
         let task = Task { function, environment: defaults.environment.clone(), ..Task::default() };
         let (span, kind) = (field.key.span, StepKind::Task(Box::new(task)));
         let name = Spanned { value: "reducer", span };
-        let step =
-            StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
+        let step = StepSpec::new(name, kind);
         let section = SectionSpec { span, start_at: None, steps: vec![step], fail_fast: false };
         Some(BodySpec::Section(section))
     }

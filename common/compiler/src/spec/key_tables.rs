@@ -83,6 +83,7 @@ pub(crate) const TASK: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "command",
     "command_type",
     "returns",
@@ -122,6 +123,7 @@ pub(crate) const MAP: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "iterate_on",
     "iterate_as",
@@ -139,6 +141,7 @@ pub(crate) const PARALLEL: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "branches",
     "max_parallel",
@@ -153,6 +156,7 @@ pub(crate) const FILE: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "dag_definition",
     "with",
@@ -167,6 +171,7 @@ pub(crate) const USE: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "use",
     "from",
@@ -181,6 +186,7 @@ pub(crate) const CONDITIONAL: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "parameter",
     "branches",
@@ -195,6 +201,7 @@ pub(crate) const LOOP: Keys = Keys::closed(&[
     "needs",
     "when",
     "enabled",
+    "description",
     "fail_fast",
     "branch",
     "max_iterations",
@@ -242,12 +249,20 @@ pub(crate) const NON_STEP_TABLES: &[Keys] = &[
 
 /// A stub ignores most keys, but rejects those that would change whether it runs.
 pub(crate) const STUB: Keys =
-    Keys::open(&["type", "next", "on_failure", "needs", "when", "enabled"]);
+    Keys::open(&["type", "next", "on_failure", "needs", "when", "enabled", "description"]);
 
-pub(crate) const APPROVAL: Keys =
-    Keys::closed(&["type", "next", "on_failure", "needs", "when", "enabled", "message"]);
+pub(crate) const APPROVAL: Keys = Keys::closed(&[
+    "type",
+    "next",
+    "on_failure",
+    "needs",
+    "when",
+    "enabled",
+    "description",
+    "message",
+]);
 
-pub(crate) const TERMINAL: Keys = Keys::closed(&["type"]);
+pub(crate) const TERMINAL: Keys = Keys::closed(&["type", "description"]);
 
 /// The keys of step types that are not supported yet: only links to other steps are read.
 pub(crate) const UNSUPPORTED_STEP: Keys = Keys::open(&[]);

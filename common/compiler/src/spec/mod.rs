@@ -55,6 +55,7 @@ pub(crate) struct SectionSpec<'t> {
 #[derive(Debug)]
 pub(crate) struct StepSpec<'t> {
     pub name: Spanned<&'t str>,
+    pub description: Option<&'t str>,
     pub kind: StepKind<'t>,
     pub next: Option<Spanned<&'t str>>,
     pub on_failure: Option<Spanned<&'t str>>,
@@ -149,7 +150,20 @@ pub(crate) enum ModeSpec<'t> {
     },
 }
 
-impl StepSpec<'_> {
+impl<'t> StepSpec<'t> {
+    /// A step without any of the keys that all types share.
+    fn new(name: Spanned<&'t str>, kind: StepKind<'t>) -> Self {
+        StepSpec {
+            name,
+            description: None,
+            kind,
+            next: None,
+            on_failure: None,
+            needs: None,
+            condition: None,
+        }
+    }
+
     /// True for a finalizer: its condition calls `failure()` or `always()`.
     pub fn is_finalizer(&self) -> bool {
         let references = self.condition.as_ref().map(|condition| &condition.references);

@@ -1,7 +1,7 @@
 //! Parsing of a step of any type.
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_common::limits::{CONDITION_BYTES_MAX, STEP_DESCRIPTION_BYTES_MAX};
 
 use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
@@ -29,8 +29,7 @@ pub(crate) fn read<'t>(
             let help = "such as `{command: echo hello}`";
             report.error(DiagnosticCode::WrongType, name.span, message).help(help);
         }
-        let kind = StepKind::Invalid;
-        return StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
+        return StepSpec::new(name, StepKind::Invalid);
     };
     // The type is looked up first, because it decides which keys are allowed.
     let kind = map.get("type");
@@ -43,6 +42,7 @@ pub(crate) fn read<'t>(
     };
     let mut step = StepSpec {
         name,
+        description: read_description(&fields, report),
         next: reference("next", report),
         on_failure: reference("on_failure", report),
         needs: match kind {
@@ -103,6 +103,17 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
         Some("success" | "fail") => (key_tables::TERMINAL, "a terminal"),
         _ => (key_tables::UNSUPPORTED_STEP, "a step"),
     }
+}
+
+/// Reads `description`; a blank one counts as absent.
+fn read_description<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> Option<&'t str> {
+    let description = fields.non_empty("description")?.text(report)?;
+    let text = description.value.trim();
+    if text.len() > STEP_DESCRIPTION_BYTES_MAX {
+        let message = format!("`description` is longer than {STEP_DESCRIPTION_BYTES_MAX} bytes");
+        report.error(DiagnosticCode::TooLarge, description.span, message);
+    }
+    (!text.is_empty()).then_some(text)
 }
 
 /// Reads `enabled` and `when`; a disabled step needs no other condition.

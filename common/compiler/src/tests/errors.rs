@@ -300,7 +300,7 @@ fn invalid_terminals_are_reported() {
         "steps:\n  a: {type: stub}\n  good: {type: success}\n  fine: {type: success, next: a}\n",
         &[
             "4:3 E0115 a second step of `type: success` in one section (lead both to one of them)",
-            "4:25 E0102 unknown key `next` in a terminal (keys here: type; keys of your own \
+            "4:25 E0102 unknown key `next` in a terminal (keys here: type, description; keys of your own \
              begin with `x-`)",
         ],
     );

@@ -232,3 +232,43 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
     assert!(found[0].starts_with("2:3 E0113 cycle: s0 → s1 → "), "{found:?}");
     assert!(found[0].contains("→ … 3992 more … → s4000 → s0"), "{found:?}");
 }
+
+#[test]
+fn every_type_of_step_has_a_description() {
+    let text = "
+parameters: {xs: [1], x: a}
+sections: {shared: {steps: {used: {description: used, command: x}}}}
+steps:
+  task: {description: ' task ', command: x}
+  twin: {description: twin, command: x, next: success}
+  success: {description: success, type: success}
+  stub: {description: stub, type: stub}
+  approval: {description: approval, type: approval}
+  section: {description: section, type: section, use: shared}
+  map:
+    description: map
+    type: map
+    iterate_on: xs
+    iterate_as: item
+    branch: &body {steps: {inner: {description: inner, command: x}}}
+  loop: {description: loop, type: loop, max_iterations: 2, branch: *body}
+  parallel: {description: parallel, type: parallel, branches: {a: *body}}
+  conditional: {description: conditional, type: conditional, parameter: x, branches: {a: *body}}
+";
+    let graph = graph(text);
+    assert_eq!(graph.step_descriptions.len(), 15);
+    for description in &graph.step_descriptions {
+        assert_eq!(graph.section(description.section).name(description.node), description.text);
+    }
+    assert_eq!(graph.tasks.len(), 1, "descriptions are not part of a task");
+}
+
+#[test]
+fn a_description_is_optional_and_bounded() {
+    let step =
+        |description: &str| format!("steps: {{a: {{description: '{description}', command: x}}}}");
+    assert_eq!(graph(&step(" ")), graph("steps: {a: {command: x}}"));
+    assert_eq!(graph(&step(&"x".repeat(1024))).step_descriptions.len(), 1);
+    let errors = messages(&step(&"x".repeat(1025)));
+    assert!(errors[0].ends_with("`description` is longer than 1024 bytes"), "{errors:?}");
+}

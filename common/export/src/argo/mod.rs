@@ -114,6 +114,15 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     write_yaml(&document)
 }
 
+/// Adds the description of a step to its template.
+fn annotate(template: &mut Json, description: Option<&str>) {
+    let Some(description) = description else { return };
+    // Argo would substitute the text between double braces, and has no escape for them. The second
+    // pass is for three or more in a row.
+    let text = description.replace("{{", "{ {").replace("{{", "{ {");
+    template["metadata"]["annotations"]["workflows.argoproj.io/description"] = text.into();
+}
+
 /// The tasks that can run in the exit handler, with their paths. After a stop, these include the
 /// finalizers inside composites.
 fn finalizer_tasks(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {

@@ -5,7 +5,7 @@ use dagmar_common::ids::TaskNo;
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{Writer, finalizer_tasks, resources};
+use super::{Writer, annotate, finalizer_tasks, resources};
 
 /// The volume for the `dagmar` binary and the files of a step.
 const VOLUME: &str = "dagmar";
@@ -23,9 +23,10 @@ const PUBLIC_VARIABLES: [&str; 4] =
 
 impl Writer<'_> {
     /// The template for steps with this task.
-    pub fn task(&mut self, number: TaskNo) -> String {
+    pub fn task(&mut self, number: TaskNo, description: Option<&str>) -> String {
         let task = self.graph.task(number).clone();
         let mut template = self.pod("", Some(&task));
+        annotate(&mut template, description);
         // Most tasks differ only in what `dagmar execute-step` looks up itself.
         for existing in &self.templates {
             template["name"] = existing["name"].clone();

@@ -4,8 +4,8 @@ use dagmar_common::graph::{Composite, CompositeMode, EdgeKind, NodeKind, Section
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
-use super::{Writer, dns_label};
-use crate::escape_name;
+use super::{Writer, annotate, dns_label};
+use crate::{escape_name, frame_suffix};
 
 /// The result that a task requires of a predecessor, as far as Argo can observe it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +31,11 @@ impl Writer<'_> {
             } else {
                 format!("{{{{inputs.parameters.path}}}}.{}", escape_name(section.name(node)))
             };
+            let description = graph.step_description(number, node);
             let (template, input) = match section.kind(node) {
-                NodeKind::Task(task) => (self.task(task), "step"),
+                NodeKind::Task(task) => (self.task(task, description), "step"),
                 NodeKind::Composite(composite) => {
-                    (self.composite(composite, section.name(node)), "path")
+                    (self.composite(composite, section.name(node), description), "path")
                 }
                 _ => continue,
             };
@@ -69,12 +70,12 @@ impl Writer<'_> {
     }
 
     /// Writes the template of a composite, whose input is its path, and returns its name.
-    fn composite(&mut self, number: CompositeNo, step: &str) -> String {
+    fn composite(&mut self, number: CompositeNo, step: &str, description: Option<&str>) -> String {
         let composite = self.graph.composite(number).clone();
         let name = self.unique_name(format!("{}-{}", dns_label(step), number.0));
         let bodies = self.bodies(&composite, &name);
-        let frame = |name: &str, body: &String, key: &str| {
-            let path = format!("{{{{inputs.parameters.path}}}}.{key}");
+        let frame = |name: &str, body: &String, suffix: &str| {
+            let path = format!("{{{{inputs.parameters.path}}}}{suffix}");
             json!({
                 "name": name,
                 "template": body,
@@ -83,10 +84,10 @@ impl Writer<'_> {
         };
         let branches = composite.branches().iter().zip(&bodies).enumerate();
         let branches = branches.map(|(index, (branch, body))| {
-            (index, frame(&format!("branch-{index}"), body, &escape_name(&branch.name)))
+            (index, frame(&format!("branch-{index}"), body, &frame_suffix(&branch.name)))
         });
         let tasks = match &composite.mode {
-            CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], "dag")],
+            CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], &frame_suffix("dag"))],
             // Dynamic sections were rejected earlier.
             CompositeMode::Parallel { .. } | CompositeMode::Dynamic { .. } => {
                 branches.map(|(_, branch)| branch).collect()
@@ -100,7 +101,7 @@ impl Writer<'_> {
                 std::iter::once(self.open()).chain(chosen).collect()
             }
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => {
-                let mut each = frame("each", &bodies[0], "{{item}}");
+                let mut each = frame("each", &bodies[0], "[{{item}}]");
                 each["depends"] = "open.Succeeded".into();
                 each["withParam"] = FRAMES_OUTPUT.into();
                 let mut tasks = vec![self.open(), each];
@@ -115,7 +116,7 @@ impl Writer<'_> {
                         "when": format!("'{FRAMES_OUTPUT}' != '[]'"),
                     }));
                 } else if let Some(reducer) = bodies.get(1) {
-                    let mut all = frame("all", reducer, "all");
+                    let mut all = frame("all", reducer, &frame_suffix("all"));
                     all["depends"] = any_result("each").into();
                     tasks.push(all);
                 }
@@ -123,9 +124,11 @@ impl Writer<'_> {
             }
         };
         let name = self.dag(&name, tasks, true);
-        if let (Some(limit), Some(template)) = (composite.max_parallel(), self.templates.last_mut())
-        {
-            template["parallelism"] = limit.into();
+        if let Some(template) = self.templates.last_mut() {
+            annotate(template, description);
+            if let Some(limit) = composite.max_parallel() {
+                template["parallelism"] = limit.into();
+            }
         }
         name
     }

@@ -223,3 +223,24 @@ fn the_shorter_of_two_time_limits_applies() {
         assert_eq!(workflow["spec"]["activeDeadlineSeconds"], seconds);
     }
 }
+
+#[test]
+fn descriptions_become_annotations() {
+    let steps = "
+parameters: {xs: [1]}
+steps:
+  plain: {command: x}
+  each:
+    type: map
+    description: All items
+    iterate_on: xs
+    iterate_as: x
+    branch: {steps: {fit: {command: x, description: 'Fits {{{workflow.name}}'}}}
+";
+    let workflow = exported(steps, "");
+    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    let descriptions = templates.iter().filter_map(|template| {
+        template["metadata"]["annotations"]["workflows.argoproj.io/description"].as_str()
+    });
+    assert_eq!(descriptions.collect::<Vec<_>>(), ["Fits { { {workflow.name}}", "All items"]);
+}

@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::states::{path_expression, quote};
 use super::{PathContext, Writer, chain, nest};
-use crate::escape_name;
+use crate::frame_suffix;
 
 impl Writer<'_> {
     /// The machine of a composite.
@@ -26,7 +26,7 @@ impl Writer<'_> {
                     .collect();
                 let frames = keys.iter().zip(bodies);
                 let frames =
-                    frames.map(|(key, body)| self.frame(step, &quote(&escape_name(key)), body));
+                    frames.map(|(key, body)| self.frame(step, &quote(&frame_suffix(key)), body));
                 let frames: Vec<Json> = frames.collect();
                 let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
                 chain(vec![entry, (self.unique_name(&format!("{step}: all")), all)])
@@ -34,7 +34,7 @@ impl Writer<'_> {
             CompositeMode::Map { max_parallel, .. } => {
                 let selected = json!({
                     "parameters.$": "$.parameters",
-                    "path.$": "States.Format('{}.{}', $.path, $$.Map.Item.Value)",
+                    "path.$": "States.Format('{}[{}]', $.path, $$.Map.Item.Value)",
                 });
                 let mut bodies = bodies.into_iter();
                 let each = json!({
@@ -49,7 +49,7 @@ impl Writer<'_> {
                 states.extend(self.open(step));
                 states.push((self.unique_name(&format!("{step}: each")), each));
                 if let Some(reducer) = bodies.next() {
-                    let all = nest(self.frame(step, &quote("all"), reducer));
+                    let all = nest(self.frame(step, &quote(&frame_suffix("all")), reducer));
                     states.push((self.unique_name(&format!("{step}: all")), all));
                 }
                 chain(states)
@@ -79,14 +79,18 @@ impl Writer<'_> {
             vec![json!({ "Variable": "$.open.count", "NumericEquals": 0, "Next": none })];
         for (index, body) in bodies.into_iter().enumerate() {
             let name = self.unique_name(&format!("{step}: frame"));
-            let (test, key, then) = match composite.branches().get(index) {
-                None => ("NumericGreaterThanEquals", frame.to_owned(), json!({ "Next": open })),
+            let (test, suffix, then) = match composite.branches().get(index) {
+                None => (
+                    "NumericGreaterThanEquals",
+                    format!("States.Format('[{{}}]', {frame})"),
+                    json!({ "Next": open }),
+                ),
                 Some(branch) => {
-                    ("NumericEquals", quote(&escape_name(&branch.name)), json!({ "End": true }))
+                    ("NumericEquals", quote(&frame_suffix(&branch.name)), json!({ "End": true }))
                 }
             };
             choices.push(json!({ "Variable": frame, test: index, "Next": name }));
-            let mut state = nest(self.frame(step, &key, body));
+            let mut state = nest(self.frame(step, &suffix, body));
             for (field, value) in then.as_object().into_iter().flatten() {
                 state[field] = value.clone();
             }
@@ -100,9 +104,9 @@ impl Writer<'_> {
         machine
     }
 
-    /// The machine of a frame: its path, then its steps.
-    fn frame(&mut self, step: &str, key: &str, body: Json) -> Json {
-        let into = self.enter(step, &format!("States.Format('{{}}.{{}}', $.path, {key})"));
+    /// The machine of a frame: its path, then its steps. `suffix` is an expression.
+    fn frame(&mut self, step: &str, suffix: &str, body: Json) -> Json {
+        let into = self.enter(step, &format!("States.Format('{{}}{{}}', $.path, {suffix})"));
         chain(vec![into, (self.unique_name(&format!("{step}: steps")), nest(body))])
     }
 

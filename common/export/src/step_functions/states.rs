@@ -83,6 +83,9 @@ impl Writer<'_> {
                 json!({ "Type": "Pass" })
             }
         };
+        if let Some(description) = self.graph.step_description(number, node) {
+            state["Comment"] = description.into();
+        }
         state["Next"] = ended.as_str().into();
         if let Some(state) = state.as_object_mut() {
             state.remove("End");

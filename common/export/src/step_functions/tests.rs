@@ -105,3 +105,22 @@ fn invalid_settings_are_rejected() {
         machine_with(&map, "", "file:///shared").expect_err("a map needs an S3 store");
     assert_eq!(unsupported[0].element.name(), "m");
 }
+
+#[test]
+fn descriptions_become_comments_and_items_are_in_brackets() {
+    let steps = "
+parameters: {xs: [1]}
+steps:
+  each:
+    type: map
+    description: All items
+    iterate_on: xs
+    iterate_as: x
+    branch: {steps: {fit: {command: x, description: Fits}}}
+";
+    let text = machine(steps).expect("Step Functions supports the pipeline");
+    let text = serde_json::from_str::<Json>(&text).expect("valid JSON").to_string();
+    for part in [r#""Comment":"All items""#, r#""Comment":"Fits""#, "States.Format('{}[{}]'"] {
+        assert!(text.contains(part), "no {part} in {text}");
+    }
+}

@@ -8,6 +8,7 @@ use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{
     NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, display, unfold,
 };
+use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::subprocess;
 use serde_json::{Value as Json, json};
 
@@ -65,6 +66,7 @@ impl RunSink for Notifier {
 
 /// The message that a step waits for an approval.
 pub fn approval_message(run: &RunId, path: &str, prompt: &str) -> Json {
+    let path = format_step_path(path);
     let command = format!("dagmar approve {}", shell_quote(&format!("{run}/{path}")));
     let text = match prompt {
         "" => format!("{run} waits for an approval: {command}"),
@@ -99,7 +101,7 @@ pub fn failed_steps(
                 && is_failed(&node)
                 && failed.len() < LISTED_FAILURES_MAX
             {
-                failed.push(node.path.to_string());
+                failed.push(format_step_path(&node.path));
             }
             Ok::<(), Error>(())
         })?;

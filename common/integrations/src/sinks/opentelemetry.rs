@@ -8,6 +8,7 @@ use std::env;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, display};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::trace_ids::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
 use percent_encoding::percent_decode_str;
@@ -99,7 +100,7 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
     for (path, (start, ended)) in &parent_spans {
         let (id, parent) = ids(path);
-        spans.push(span(&id, Some(&parent), path, (*start, *ended)));
+        spans.push(span(&id, Some(&parent), &format_step_path(path), (*start, *ended)));
     }
     let name = if archived.pipeline.is_empty() { "run" } else { archived.pipeline };
     let mut root = span(&span_id(run, "", 0), None, name, (record.submitted_at, ended));
@@ -159,9 +160,10 @@ impl Trace<'_> {
             span_id(self.run, &node.path, attempt.number)
         };
         let parent = parent_of(self.run, &node.path);
-        let mut span = span(&id, Some(&parent), &node.path, times);
+        let path = format_step_path(&node.path);
+        let mut span = span(&id, Some(&parent), &path, times);
         span["attributes"] = json!([
-            string_attribute("dagmar.step", &node.path),
+            string_attribute("dagmar.step", &path),
             string_attribute("dagmar.worker", &attempt.worker),
             { "key": "dagmar.attempt", "value": { "intValue": attempt.number.to_string() } },
         ]);

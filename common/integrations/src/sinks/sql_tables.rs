@@ -5,6 +5,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunRecord, display};
 use dagmar_common::step_metrics;
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 
@@ -139,7 +140,8 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
 
 /// The rows that a step has in one table.
 fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
-    let head = || vec![text(run), text(&node.path)];
+    let step = format_step_path(&node.path);
+    let head = || vec![text(run), text(&step)];
     let row = |values: Vec<Option<String>>| head().into_iter().chain(values).collect::<Row>();
     match table {
         "steps" => vec![row(vec![

@@ -10,6 +10,7 @@ use crate::graph::{Function, NodeKind};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, display};
+use crate::step_path::format_step_path;
 use crate::time::WallTime;
 use crate::value::Value;
 
@@ -24,6 +25,10 @@ pub(super) fn write_head<W: Write>(
     json.object_field(&node.path)?;
     json.text_field("name", name)?;
     json.text_field("internal_name", &node.path)?;
+    json.text_field("path", &format_step_path(&node.path))?;
+    if let Some(description) = names.description(&node.path) {
+        json.text_field("description", description)?;
+    }
     json.text_field("status", display::node_status(node.status))?;
     let kind = names.kind(&node.path);
     let is_mocked = match kind {

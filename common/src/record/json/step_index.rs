@@ -1,4 +1,4 @@
-//! An index from step names to node kinds, so that a million lookups stay cheap.
+//! An index from step names to nodes, so that a million lookups stay cheap.
 
 use std::collections::HashMap;
 
@@ -20,7 +20,17 @@ impl<'a> StepIndex<'a> {
 
     /// The kind of the node at a dot path.
     pub(super) fn kind(&self, path: &str) -> Option<NodeKind> {
-        self.kind_in(SectionNo(0), path)
+        let (section, node) = self.find(SectionNo(0), path)?;
+        Some(self.graph.section(section).kind(node))
+    }
+
+    /// The description of the step at a dot path.
+    pub fn description(&self, path: &str) -> Option<&'a str> {
+        if self.graph.step_descriptions.is_empty() {
+            return None;
+        }
+        let (section, node) = self.find(SectionNo(0), path)?;
+        self.graph.step_description(section, node)
     }
 
     /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
@@ -34,18 +44,19 @@ impl<'a> StepIndex<'a> {
         }
     }
 
-    fn kind_in(&self, section: SectionNo, path: &str) -> Option<NodeKind> {
+    fn find(&self, section: SectionNo, path: &str) -> Option<(SectionNo, NodeNo)> {
         let (name, rest) = match path.split_once('.') {
             Some((name, rest)) => (name, Some(rest)),
             None => (path, None),
         };
         let node = *self.sections.get(section.0 as usize)?.get(name)?;
+        let Some(rest) = rest else { return Some((section, node)) };
         let kind = self.graph.section(section).kind(node);
-        let Some(rest) = rest else { return Some(kind) };
         let NodeKind::Composite(composite) = kind else { return None };
         let (key, rest) = rest.split_once('.')?;
         let frames = self.graph.composite(composite).frames_with_key(key);
-        frames.into_iter().find_map(|(_, section)| self.kind_in(section, rest))
+        // Of several generated sections, the newest counts.
+        frames.into_iter().rev().find_map(|(_, section)| self.find(section, rest))
     }
 }
 

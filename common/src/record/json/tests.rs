@@ -84,7 +84,7 @@ fn magnus_keys_come_first_and_in_their_order() {
     let step = &document["steps"]["extract"];
     assert_eq!(
         keys(step),
-        "name internal_name status step_type message mock code_identities attempts \
+        "name internal_name path status step_type message mock code_identities attempts \
          user_defined_metrics branches data_catalog outputs ended_index"
     );
     assert_eq!(

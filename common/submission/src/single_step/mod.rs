@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_api::{
-    RunLog, format_step_path, list_runs, no_such_attempt, no_such_step, parse_step_path,
-};
+use dagmar_api::{RunLog, list_runs, no_such_attempt, no_such_step};
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
@@ -19,6 +17,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunLogEntry, display, unfold};
+use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use failures::Failures;
@@ -266,7 +265,7 @@ struct TaskLocation<'g> {
 }
 
 fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
-    let path = parse_step_path(step).unwrap_or_else(|| step.to_owned());
+    let path = parse_step_path(step)?;
     let (mut section, mut parts) = (SectionNo(0), path.split('.'));
     let mut frames = Vec::new();
     while let Some(name) = parts.next() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::step_path::format_step_path;
 
 use crate::command::RetryStep;
 use crate::effect::{ApplyOutput, Refusal, Reply};
@@ -64,6 +65,7 @@ impl State {
             RetryError::NoSuchStep { .. } => "the run has no such step".to_owned(),
             RetryError::NothingToRun => "nothing in it would run again".to_owned(),
             RetryError::NotIdempotent { path } => {
+                let path = format_step_path(&path);
                 format!("{path} has `idempotent: false`, and may have run")
             }
         })?;

@@ -6,6 +6,7 @@ use dagmar_common::error::{sanitize, shell_quote};
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, display};
+use dagmar_common::step_path::format_step_reference;
 
 use super::decision::DecisionRequest;
 use crate::command::{Command, NodeDecision};
@@ -64,7 +65,7 @@ impl RunRow {
     pub(super) fn approval_prompt(&self, row: u32) -> String {
         let Some(message) = self.approval_message(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(message)) };
-        let step = shell_quote(&format!("{}/{}", self.id, self.path(row)));
+        let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
         format!("waits for `dagmar approve {step}`{message}")
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
 use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
@@ -390,7 +391,7 @@ fn mutex_holder(state: &State, mutex: u64) -> Option<Arc<str>> {
     let mut live = state.leases.iter().filter(|(_, lease)| lease.is_live);
     let (_, lease) = live.find(|(_, lease)| classes[lease.class as usize].mutex == mutex)?;
     let run = state.runs.get(lease.slot);
-    Some(format!("{}/{}", run.id, run.path(lease.node)).into())
+    Some(format_step_reference(&run.id, &run.path(lease.node)).into())
 }
 
 pub(super) fn unschedulable_reason(

@@ -9,6 +9,7 @@ use dagmar_common::graph::{Composite, NodeKind};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
+use dagmar_common::step_path::format_step_path;
 
 use crate::rules::RunTurn;
 use crate::state::composite::Phase;
@@ -114,6 +115,7 @@ impl RunRow {
             .find(|other| *other != row && self.has_started(*other));
         if let Some(started) = started {
             let path = self.graph.graph.path(frame.section, frame.node(started), &frame.indices);
+            let path = format_step_path(&path);
             return Err(format!("{path} has begun because it failed"));
         }
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;

@@ -192,7 +192,7 @@ fn finalizers_and_handlers_receive_the_failures() {
     harness.fail("m.1.x");
     harness.succeed("m.2.x", &[]);
     let expected = concat!(
-        r#"[{"step": "m.1.x", "item": 2, "attempt": 1, "reason": "exit 1", "last_lines": ""}]"#,
+        r#"[{"step": "m[1].x", "item": 2, "attempt": 1, "reason": "exit 1", "last_lines": ""}]"#,
         "\n"
     );
     for name in ["h", "tell"] {
@@ -233,7 +233,7 @@ fn nested_finalizer_steps_receive_failures_in_declaration_order() {
         assert_eq!(reported(&harness, &path), ["p.y.a", "p.x.a"]);
         harness.succeed(&path, &[]);
     }
-    assert_eq!(reported(&harness, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m.0.a", "m.2.a"]);
+    assert_eq!(reported(&harness, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m[0].a", "m[2].a"]);
 }
 
 #[test]

@@ -8,15 +8,14 @@ pub mod changes;
 pub mod plan;
 
 use changes::InvalidationScope;
-use dagmar_api::{
-    RetryRequest, RetrySource, StartMode, StartedRun, format_step_path, new_request_id,
-};
+use dagmar_api::{RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::compare::Difference;
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
+use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_storage::InputFingerprints;
@@ -113,9 +112,13 @@ impl NextGeneration {
 
         let (recorded, mut graph) =
             (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
-        if recorded != graph && recorded.extends_graph(&graph) {
+        if recorded.sections.len() > graph.sections.len() {
             // Keeps the sections that steps have written, and with them their results.
-            (graph, submission.graph) = (recorded.clone(), archive.graph()?);
+            let extended = recorded.with_descriptions_of(&graph);
+            if extended.extends_graph(&graph) {
+                submission.graph = dagmar_common::graph::encode(&extended).into();
+                graph = extended;
+            }
         }
         let changes = changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
         let plan = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;

@@ -11,6 +11,7 @@ use dagmar_common::record::archive_format::ArchiveDecodeError;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
+use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner, TaskAction, TaskPlan};
 use dagmar_proto::v1;
 
@@ -91,7 +92,7 @@ fn planned_step(TaskPlan { path, action, reused, rerun, reasons }: TaskPlan) -> 
         TaskAction::Skip => v1::StepAction::Skip,
     };
     v1::PlannedStep {
-        path,
+        path: format_step_path(&path),
         action: action.into(),
         reused_count: reused,
         rerun_count: rerun,
@@ -113,14 +114,16 @@ pub fn check_results_exist(
     if results.is_empty() {
         return Ok(());
     }
-    let describe =
-        |(step, name): &(&str, &str)| format!("{} of {step}", OutputId::from_key(name).name);
+    let describe = |(step, name): &(&str, &str)| {
+        format!("{} of {}", OutputId::from_key(name).name, format_step_path(step))
+    };
     let mut listed: Vec<String> = results.iter().take(LISTED_RESULTS_MAX).map(describe).collect();
     if results.len() > LISTED_RESULTS_MAX {
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
     let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_quote(step))).collect();
+    let flags: BTreeSet<_> =
+        steps.map(|step| format!(" --step {}", shell_quote(&format_step_path(step)))).collect();
     let flags: String = flags.into_iter().collect();
     let message = format!("{run} has results that are not here: {}", listed.join(", "));
     Err(Error::new(Code::FilesMissing, message)
@@ -170,7 +173,7 @@ pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<
     let lost = tasks_with_lost_results(archive, missing).unwrap_or_default();
     lost.iter()
         .take(LISTED_RESULTS_MAX)
-        .map(|(step, reason)| format!("step {step}: {reason}"))
+        .map(|(step, reason)| format!("step {}: {reason}", format_step_path(step)))
         .collect()
 }
 
@@ -181,10 +184,11 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
         RetryError::NotIdempotent { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
+            let (path, outermost) = (format_step_path(&path), format_step_path(outermost));
             let message = format!("{run} would run {path} again, which must not run twice");
             Error::new(Code::NothingToRetry, message)
                 .with_detail("it has `idempotent: false`, and the step around it starts over")
-                .with_help(format!("add --step {} if it may run again", shell_quote(outermost)))
+                .with_help(format!("add --step {} if it may run again", shell_quote(&outermost)))
                 .with_help("add --keep-successful to ignore changed inputs of successful steps")
         }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {

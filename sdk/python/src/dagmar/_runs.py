@@ -265,7 +265,7 @@ def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 def _describe_failure(step: Mapping[str, Any]) -> str:
     attempts = step["attempts"]
     message = attempts[-1]["message"] if attempts else step["message"]
-    return f"`{step['internal_name']}`" + (f" ({message})" if message else "")
+    return f"`{step['path']}`" + (f" ({message})" if message else "")
 
 
 def run(pipeline: Pipeline, options: RunOptions) -> Run:

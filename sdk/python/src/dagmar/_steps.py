@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 class StepOptions(TypedDict, total=False):
     """Options that every step accepts."""
 
+    description: str
+    "What the step does. Shown by `dagmar show`, the web UI and diagrams."
     needs: Target | Sequence[Target]
     next: Target
     on_failure: Target | Pipeline
@@ -401,8 +403,8 @@ class Success(Step):
 
     kind = "success"
 
-    def __init__(self, name: str = "success") -> None:
-        super().__init__(name)
+    def __init__(self, name: str = "success", *, description: str | None = None) -> None:
+        super().__init__(name, description=description)
 
 
 class Fail(Step):
@@ -410,8 +412,8 @@ class Fail(Step):
 
     kind = "fail"
 
-    def __init__(self, name: str = "fail") -> None:
-        super().__init__(name)
+    def __init__(self, name: str = "fail", *, description: str | None = None) -> None:
+        super().__init__(name, description=description)
 
 
 class Parallel(Step):

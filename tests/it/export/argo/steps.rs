@@ -45,10 +45,10 @@ steps:
 ";
         let project = argo_project(&pipeline.replace("MORE", flags));
         export(&project);
-        let steps: [&[&str]; 4] = [&["count.0.add"], &["count.1.add"], &["check"], &[]];
+        let steps: [&[&str]; 4] = [&["count[0].add"], &["count[1].add"], &["check"], &[]];
         assert_eq!(steps.map(|step| execute(&project, step).code), [0, 0, 1, 1].map(Some));
         project.dagmar(&["import", "-c", "argo.yaml"]);
-        assert_eq!(project.dagmar(&["logs", "r/count.1.add"]).out, "ran\n", "{flags}");
+        assert_eq!(project.dagmar(&["logs", "r/count[1].add"]).out, "ran\n", "{flags}");
         let record = project.run_log("r").expect("it exists");
         assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{flags}");
     }

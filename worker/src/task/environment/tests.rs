@@ -227,12 +227,12 @@ fn each_trial_has_its_own_names_and_output_file() {
         Some(String::from_utf8(value.to_vec()).unwrap())
     };
     for (name, expected) in [
-        ("DAGMAR_STEP", "map.3.step"),
+        ("DAGMAR_STEP", "map[3].step"),
         ("DAGMAR_ITEM", "3.0"),
         ("DAGMAR_ATTEMPT", "2"),
         ("DAGMAR_FENCE", "12"),
-        ("DAGMAR_TRIAL", "calm-run/map.3.step:2"),
-        ("DAGMAR_IDEMPOTENCY_KEY", "calm-run/map.3.step"),
+        ("DAGMAR_TRIAL", "calm-run/map[3].step:2"),
+        ("DAGMAR_IDEMPOTENCY_KEY", "calm-run/map[3].step"),
     ] {
         assert_eq!(value(name).as_deref(), Some(expected), "{name}");
     }
