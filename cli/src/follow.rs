@@ -81,6 +81,11 @@ impl FollowOptions {
         FollowOptions { verbosity, has_output: false, format: OutputFormat::Table }
     }
 
+    /// Prints nothing, not even the ID of the run.
+    pub fn silent() -> Self {
+        FollowOptions { format: OutputFormat::Json, ..FollowOptions::new(Verbosity::Quiet) }
+    }
+
     /// The start mode that these options require.
     pub fn start_mode(self) -> StartMode {
         StartMode::Attached { detail: self.verbosity.detail(), terminal: None }

@@ -223,7 +223,7 @@ impl Error {
             "code": self.code.to_string(),
             "reason": self.code.reason(),
             "message": self.message,
-            "place": self.location,
+            "location": self.location,
             "details": self.details,
             "help": self.help,
         })

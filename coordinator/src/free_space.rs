@@ -52,7 +52,7 @@ fn disk_full_error(directory: &Path, space: DiskSpace) -> Error {
             "with less than {FREE_PERCENT_MIN} % free, only existing runs continue"
         ))
         .with_help("free disk space, then submit again")
-        .with_help("coordinator --keep-runs 30d    removes older runs")
+        .with_help("dagmar coordinator --keep-runs 30d    removes older runs")
 }
 
 #[cfg(test)]

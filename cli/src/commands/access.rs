@@ -150,7 +150,7 @@ pub fn token(
     if address.is_empty() {
         return Err(Error::new(Code::Forbidden, "the coordinator only accepts local connections")
             .with_detail("join tokens are only needed on other machines")
-            .with_help("coordinator --listen 0.0.0.0:7420    accepts remote connections")
+            .with_help("dagmar coordinator --listen 0.0.0.0:7420    accepts remote connections")
             .into());
     }
     let join = match role {

@@ -191,7 +191,7 @@ fn find_new_member<'a>(
         let members = remaining.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");
         Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
-            "coordinator --members {members} …    on {new}, with only the cluster's certificate \
+            "dagmar coordinator --members {members} …    on {new}, with only the cluster's certificate \
              authority in --data"
         ))
     })

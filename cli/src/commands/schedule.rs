@@ -63,7 +63,7 @@ pub enum ScheduleAction {
         /// Schedule name or pipeline file
         schedule: PathBuf,
     },
-    /// Run a local schedule now, in the same environment as its scheduled runs
+    /// Run a local schedule now
     Start {
         /// Schedule name
         name: String,

@@ -8,7 +8,7 @@ use dagmar_standalone::shell::StepShell;
 use crate::completion::runs;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::follow::{self, FollowOptions, Verbosity};
+use crate::follow::{self, FollowOptions};
 use crate::session::{RunTarget, Session};
 
 #[derive(Clone, Debug, Args)]
@@ -34,7 +34,7 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
     local.err.is_live = false;
     let started = shell.start(&*session.service, &local.directory)?;
     let run_ids = vec![started.run.to_string()];
-    let exit = follow::to_end(&local, started, FollowOptions::new(Verbosity::Quiet))?;
+    let exit = follow::to_end(&local, started, FollowOptions::silent())?;
     // The shell's run has values and files of the earlier run, which must not outlive that run. A
     // failed one is kept, because it says why no shell started.
     if exit != Exit::Failed {

@@ -103,7 +103,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let next = match (bundle, retry) {
         _ if state == RunState::Interrupted => vec![format!("  next   dagmar resume {run}")],
         (Some(file), Some(retry)) => {
-            vec![format!("  first  dagmar import {}", shell_quote(file)), retry]
+            vec![format!("  next   dagmar import {}", shell_quote(file)), retry]
         }
         (_, retry) => Vec::from_iter(retry),
     };

@@ -25,7 +25,7 @@ pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
         "code": code.to_string(),
         "reason": code.reason(),
         "message": "the pipeline is invalid; nothing was submitted",
-        "place": "",
+        "location": "",
         "details": json_of_diagnostics(diagnostics),
         "help": [],
     })
@@ -39,7 +39,7 @@ pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> 
             "code": diagnostic.code.to_string(),
             "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },
             "message": diagnostic.message,
-            "place": location.unwrap_or_default(),
+            "location": location.unwrap_or_default(),
             "help": diagnostic.help.as_deref().unwrap_or_default(),
         })
     };

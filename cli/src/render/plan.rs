@@ -9,7 +9,7 @@ use super::text::escaped;
 /// With more eligible workers, they are counted instead of named.
 const LISTED_WORKERS_MAX: u32 = 3;
 
-/// The changed files, and then one line for each task: `each[*].ask  runs: command`.
+/// The changed files, and then one line for each task: `each[*].ask  runs: command changed`.
 pub fn lines(plan: &RunPlan) -> Vec<String> {
     let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
     let files = plan.changed_files.iter().map(super::diff::line);
@@ -59,11 +59,9 @@ fn action(step: &PlannedStep) -> String {
         (StepAction::Reuse, reused) => format!("keeps its {reused} results"),
         (_, 0) => "runs".to_owned(),
         (_, reused) => {
-            format!(
-                "keeps {}, runs {}",
-                format_count(reused, "result"),
-                format_count(step.rerun_count, "time")
-            )
+            let (kept, rerun) =
+                (format_count(reused, "result"), format_count(step.rerun_count, "item"));
+            format!("keeps {kept}, runs for {rerun}")
         }
     };
     if step.reasons.is_empty() { action } else { format!("{action}: {}", step.reasons.join(", ")) }

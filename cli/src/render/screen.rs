@@ -66,6 +66,8 @@ impl Screen {
                 .filter(|value| !value.is_empty())
                 .map(|v| v.to_string_lossy().to_lowercase())
         });
+        // A terminal without a window, as in some CI systems, reports a size of zero.
+        let size = size.filter(|&(width, height)| width > 0 && height > 0);
         let (width, height) = size.unwrap_or((DEFAULT_WIDTH, DEFAULT_HEIGHT));
         let requested = variable("COLUMNS").and_then(|text| text.to_str()?.parse().ok());
         Screen {
@@ -209,5 +211,7 @@ mod tests {
     fn the_width_has_a_minimum() {
         let narrow = screen(true, ColorChoice::Auto, &[("COLUMNS", "1")]);
         assert_eq!((narrow.width, narrow.height), (WIDTH_MIN, 40));
+        let unknown = Screen::detect(true, Some((0, 0)), ColorChoice::Auto, &|_| None);
+        assert_eq!((unknown.width, unknown.height), (DEFAULT_WIDTH, DEFAULT_HEIGHT));
     }
 }

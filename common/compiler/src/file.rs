@@ -69,12 +69,12 @@ mod tests {
         check(
             b"steps: \xff\xfe",
             "error[E0126]: FILE is not valid UTF-8 at byte 7\n |\n = help: save it as UTF-8\n\n\
-             1 error, nothing submitted.\n",
+             Found 1 error.\n",
         );
         check(
             b"\xff\xfes\0t\0e\0",
             "error[E0126]: FILE is not valid UTF-8 at byte 0\n |\n = help: the file looks like \
-             UTF-16; save it as UTF-8\n\n1 error, nothing submitted.\n",
+             UTF-16; save it as UTF-8\n\nFound 1 error.\n",
         );
     }
 

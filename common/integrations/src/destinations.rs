@@ -361,7 +361,7 @@ impl From<DestinationRefusal> for Error {
         }
         let flag = kind.to_string().replace(' ', "-");
         error.with_help(format!(
-            "coordinator --{flag} NAME=TARGET    to define one, as the operator"
+            "dagmar coordinator --{flag} NAME=TARGET    to define one, as the operator"
         ))
     }
 }

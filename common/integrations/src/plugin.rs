@@ -1,5 +1,5 @@
 //! The plugin protocol: one process for each call, with a JSON request on its stdin and a JSON
-//! response on its stdout. `docs/extending.md` specifies it.
+//! response on its stdout. `docs/reference/plugin-protocol.md` specifies it.
 
 use std::process::Command;
 use std::time::Duration;

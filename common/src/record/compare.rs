@@ -280,15 +280,15 @@ fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
 
 fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
     let Some(node) = node else { return Attributes::new() };
-    let mut attributes = value_attributes(&node.outputs, "value ");
+    let mut attributes = value_attributes(&node.outputs, "output ");
     for (output, value) in &node.outputs {
         // A returned metric is a value, too.
-        let is_metric_only = |name: &str| !attributes.contains_key(&format!("value {name}"));
+        let is_metric_only = |name: &str| !attributes.contains_key(&format!("output {name}"));
         if let Some(name) = OutputKind::Metric.name_in(output).filter(|name| is_metric_only(name)) {
             attributes.insert(format!("metric {name}"), value.raw_json().to_owned());
         }
     }
-    attributes.insert("state".to_owned(), display::node_status(node.status).to_owned());
+    attributes.insert("state".to_owned(), display::node_status_label(node.status).to_owned());
     attributes
 }
 
@@ -335,7 +335,7 @@ mod tests {
         let steps: Vec<&str> = comparison.steps.iter().map(|(path, _)| &**path).collect();
         assert_eq!(steps, ["load", "a"]);
         let values = [Some("\"120\"".to_owned()), Some("\"118\"".to_owned())];
-        assert_eq!(comparison.steps[0].1, [Difference { name: "value rows".to_owned(), values }]);
+        assert_eq!(comparison.steps[0].1, [Difference { name: "output rows".to_owned(), values }]);
         assert_eq!(compare(&left, &left), RunComparison::default());
 
         let mut on_other_worker = right.clone();

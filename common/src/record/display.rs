@@ -142,7 +142,7 @@ pub fn format_count(count: u64, noun: &str) -> String {
 pub fn attempt_cause(attempt: &AttemptRecord) -> String {
     match (attempt.reason, attempt.status) {
         (Some(reason), _) => exit_reason(reason),
-        (None, AttemptStatus::Lost) => "worker or supervisor lost".to_owned(),
+        (None, AttemptStatus::Lost) => "interrupted: lost contact with the step".to_owned(),
         (None, _) => String::new(),
     }
 }

@@ -24,7 +24,7 @@ use crate::{RunBackend, use_cached};
 /// task that is absent cannot be predicted.
 pub type CacheForecast = BTreeMap<String, Vec<String>>;
 
-const UNLESS_CACHED: &str = "unless there is a cache hit (`cache: true`)";
+const UNLESS_CACHED: &str = "unless there is a cache hit";
 const LISTED_WORKERS_MAX: usize = 100;
 
 pub(crate) fn plan(

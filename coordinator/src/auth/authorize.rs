@@ -277,7 +277,7 @@ impl Authorizer {
             Error::new(Code::Forbidden, message)
                 .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
                 .with_help(
-                    "dagmar token create ROLE    on the coordinator's machine creates a new token",
+                    "dagmar token create ROLE    creates a new token; run it on a coordinator's machine",
                 )
                 .with_help("timedatectl set-ntp true    on the machine whose clock is wrong")
         };
@@ -331,7 +331,9 @@ fn unauthenticated_error(request: &Request) -> Error {
         Error::new(Code::Forbidden, "the request has no certificate or token")
     };
     error
-        .with_help("dagmar token create ROLE    on the coordinator's machine shows how to join")
+        .with_help(
+            "dagmar token create ROLE    shows how to join; run it on a coordinator's machine",
+        )
         .with_help(
             "dagmar token create ROLE --for PROGRAM    creates an API token for `authorization: \
              Bearer`",

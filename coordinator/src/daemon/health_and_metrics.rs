@@ -213,7 +213,8 @@ mod tests {
         let demanding =
             WorkerDemand { steps: 3, cpu_millis: 500, placement, ..WorkerDemand::default() };
         let simple = WorkerDemand { steps: 1, cpu_millis: 2_000, ..WorkerDemand::default() };
-        let expected = r#"# TYPE dagmar_queue_steps gauge
+        let expected = r#"# HELP dagmar_queue_steps Number of steps waiting for a worker, by requirements
+# TYPE dagmar_queue_steps gauge
 dagmar_queue_steps{cpus="0.5",memory="4000000000",gpus="1",resources="rigs=2",labels="zone=\"a\""} 3
 dagmar_queue_steps{cpus="2"} 1
 "#;

@@ -199,7 +199,9 @@ pub fn resolve_member_list(
                 Code::Usage,
                 format!("{local} is this coordinator's own address"),
             )
-            .with_help("coordinator join ADDRESS    with the address of another coordinator"));
+            .with_help(
+                "dagmar coordinator join ADDRESS    with the address of another coordinator",
+            ));
         }
         resolved.members.extend([seed.clone(), local]);
     }
@@ -238,7 +240,7 @@ pub fn check_arguments(arguments: &CoordinatorArguments) -> Result<(), Error> {
         .with_help(format!(
             "copy authority.pem and authority.key from another coordinator into {data_dir}"
         ))
-        .with_help("coordinator init --data DIR    for a new cluster, on one host only"));
+        .with_help("dagmar coordinator init --data DIR    for a new cluster, on one host only"));
     }
     match arguments.store.as_deref() {
         None | Some("memory:") => {

@@ -33,7 +33,7 @@ pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
         .with_detail("workers and users hold certificates from the original certificate authority")
         .with_help(format!("copy your authority.pem and authority.key into {display}"))
         .with_help(
-            "coordinator init --data DIR    creates a new one; all workers and users must rejoin",
+            "dagmar coordinator init --data DIR    creates a new one; all workers and users must rejoin",
         ))
 }
 
@@ -134,7 +134,7 @@ pub fn protect_backups(
             "{data_dir} has no log, and a new cluster would overwrite that backup"
         ))
         .with_help(format!(
-            "coordinator restore {url} --data {data_dir}    with the original certificate \
+            "dagmar coordinator restore {url} --data {data_dir}    with the original certificate \
              authority"
         ))
         .with_help("--store URL    with another location, for a new cluster"))
@@ -155,7 +155,7 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
         )
         .with_detail("changes that were not yet replicated to this coordinator will be lost")
         .with_detail("if the others restart with their old --data, there will be two clusters")
-        .with_help("coordinator recover --force    if the others are permanently lost")
+        .with_help("dagmar coordinator recover --force    if the others are permanently lost")
         .with_help("restart the others if you can: two of three are enough, and nothing is lost"));
     }
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));

@@ -204,7 +204,7 @@ fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
         Ok(worker) if !caller.is_worker(worker) => {
             Err(Error::new(Code::Forbidden, "the certificate belongs to another worker")
                 .with_detail("a copied data directory contains the original worker's certificate")
-                .with_help("worker --data DIR    with an empty directory and a new token"))
+                .with_help("dagmar worker --data DIR    with an empty directory and a new token"))
         }
         // A malformed id is refused with the rest of the message.
         _ => Ok(()),

@@ -210,7 +210,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Running { worker, attempt, .. } => {
             format!("attempt {attempt} is running on worker {worker}")
         }
-        WaitReason::Approval { prompt } => format!("it {prompt}"),
+        WaitReason::Approval { prompt } => prompt.to_string(),
         WaitReason::Mutex { name, attempt, .. } => {
             format!("attempt {attempt} is waiting for the mutex `{name}`")
         }
@@ -265,7 +265,9 @@ fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String
             format!("has only {}", format_cpus(u64::from(*cpu_millis)))
         }
         UnschedulableReason::Busy { free } => format!("has {} free", format_cpus(*free)),
-        UnschedulableReason::InsufficientResource { name, amount: 0 } => format!("has no {name}"),
+        UnschedulableReason::InsufficientResource { name, amount: 0 } => {
+            format!("has no `{name}` resource")
+        }
         UnschedulableReason::InsufficientResource { name, amount } => {
             format!("has only {}", format_amount(name, *amount))
         }
@@ -405,7 +407,7 @@ mod tests {
             WaitReason::Unschedulable { cpu_millis: 1_000, placement, workers },
             "waiting for a worker with 1 CPU, 2 GPUs, 4.0 GB of memory and zone=a",
             &[
-                "a: has no gpus",
+                "a: has no `gpus` resource",
                 "b: has 500.0 MB of memory free",
                 "c: has label zone=b",
                 "d: has no label `zone`",

@@ -64,7 +64,7 @@ fn error_schema() -> Value {
     json!({
         "type": "object",
         "properties": {
-            "code": text, "reason": text, "message": text, "place": text,
+            "code": text, "reason": text, "message": text, "location": text,
             "details": texts, "help": texts,
         },
     })

@@ -1,6 +1,6 @@
 //! Pipelines as Rust programs, whose steps can be functions of the same program.
 
-// The example on this page is compiled as a test.
+// The blocks of this page, marked `rust-guide`, are compiled as doctests.
 #![doc = include_str!("../../../docs/guides/rust.md")]
 
 mod cluster;

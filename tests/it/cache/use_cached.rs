@@ -35,7 +35,7 @@ fn only_changed_steps_run_again() {
     std::fs::create_dir(project.path("Oslo")).expect("it is new");
     assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
     std::fs::create_dir(project.path("Bergen")).expect("it is new");
-    let same = "load: keeps its result; each[*].ask: keeps 1 result, runs 1 time: failed before; \
+    let same = "load: keeps its result; each[*].ask: keeps 1 result, runs for 1 item: failed before; \
                 tell: keeps its result";
     assert_eq!(plan(&project, &[]), same);
 

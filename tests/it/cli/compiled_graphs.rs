@@ -37,7 +37,7 @@ fn a_pipeline_on_stdin_is_checked_like_a_file() {
     let refused = command.stdin(input).output().expect("the program starts");
     let response: serde_json::Value = serde_json::from_slice(&refused.stdout).expect("it is JSON");
     assert_eq!((refused.status.code(), &response["code"]), (Some(2), &"E0100".into()));
-    assert_eq!(response["details"][0]["place"], "p.py:2:5");
+    assert_eq!(response["details"][0]["location"], "p.py:2:5");
 }
 
 #[test]

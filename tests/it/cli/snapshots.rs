@@ -28,7 +28,7 @@ fn assert_session(name: &str, project: &TestProject, commands: &[&str]) {
 
 #[test]
 fn help() {
-    assert_session("help", &TestProject::new(), &["--help", "help E0110", "help retries?"]);
+    assert_session("help", &TestProject::new(), &["--help", "help E0110", "help xyzzy"]);
 }
 
 #[test]

@@ -109,7 +109,7 @@ steps:
     let outcome = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
     // The daemons' directories are not part of the enclosing project.
-    assert!(outcome.err.contains("without c, w\n"), "{outcome:?}");
+    assert!(outcome.err.contains("snapshot: c, w\n"), "{outcome:?}");
     let check = |step: &str, output: &str| {
         let result = cluster.dagmar(&["logs", step]);
         assert_eq!(result.out, output, "{result:?}");

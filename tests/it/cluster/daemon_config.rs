@@ -42,7 +42,11 @@ fn errors_name_the_file_and_the_key() {
         ("coordinator", "lisen = ':1'", "d.toml: unknown key `lisen`"),
         ("coordinator", "config = 'other.toml'", "d.toml: unknown key `config`"),
         ("coordinator", "keep_runs = 'soon'", "d.toml: invalid `keep_runs`: expected a duration"),
-        ("coordinator", "log-format = 'xml'", "d.toml: invalid `log-format`: one of text, json"),
+        (
+            "coordinator",
+            "log-format = 'xml'",
+            "d.toml: invalid `log-format`: expected one of text, json",
+        ),
         ("coordinator", "data = ['a', 'b']", "d.toml: `data` must be a string or a number"),
         ("coordinator", "allow-any-url = 'no'", "d.toml: `allow-any-url` must be true or false"),
         ("coordinator", "notifier.a = 'http://h:80800/secret'", "d.toml: invalid `notifier`"),

@@ -53,7 +53,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     assert!(refused.err.contains("copy your authority.pem"), "{refused:?}");
     let output = restore("d/coordinator-1");
     assert!(output.out.contains("with 2 live runs\n"), "{output:?}");
-    assert!(output.out.contains("stays is paused: pay may have run"), "{output:?}");
+    assert!(output.out.contains("stays is paused: pay has `idempotent: false`"), "{output:?}");
     let refused = restore("d/coordinator-1");
     assert!(refused.err.contains("already has a log"), "{refused:?}");
     cluster.dev(&["start", "coordinator-1"]);

@@ -21,7 +21,7 @@ fn an_invalid_run_context_is_refused() {
         (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
         (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
         (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
-        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "the limit is 1048576"),
+        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "at most 1048576 bytes"),
     ] {
         assert_refused(&cluster, &context, expected);
     }

@@ -60,7 +60,7 @@ fn a_failure_is_announced_while_the_store_is_down() {
             cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
         assert_eq!(output.code, Some(0), "{output:?}");
         server.wait_for(&["approval.requested", run]);
-        cluster.dagmar(&["approve", run, "--refuse"], &on);
+        cluster.dagmar(&["approve", run, "--reject"], &on);
         server.wait_for(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
     let uploaded = || {

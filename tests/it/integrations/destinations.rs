@@ -186,7 +186,7 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
     assert_refused(
         &cluster,
         &json!({"notifier": {"target": {"name": "team"}}}),
-        "no notifier named `team`",
+        "unknown notifier `team`",
     );
     let output = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
     assert!(
@@ -244,7 +244,7 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
     let cluster = cluster_with_config(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
     for path in ["/labs", "/lab/../admin", "/lab/..%2Fadmin", ".evil.example/lab", "@evil/lab"] {
         let context = json!({"notifier": {"target": {"url": format!("{url}{path}")}}});
-        assert_refused(&cluster, &context, "the run's notifier");
+        assert_refused(&cluster, &context, "notifier");
     }
     let tracker = format!("experiment_tracker: {{type: mlflow, server_url: '{url}/lab'}}");
     let notifier = format!("notifier: {{type: webhook, url: '{url}/moved'}}");

@@ -1,4 +1,4 @@
-//! Plugins: the examples in `examples/plugins`, and what `docs/extending.md` promises. The scaler
+//! Plugins: the examples in `examples/plugins`, and `docs/reference/plugin-protocol.md`. The scaler
 //! is tested in `worker/scaling.rs`.
 
 use std::fs::{self, Permissions};

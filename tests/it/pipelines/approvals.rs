@@ -50,11 +50,11 @@ fn a_run_continues_when_its_step_is_approved() {
 }
 
 #[test]
-fn a_refused_step_fails() {
+fn a_rejected_step_fails() {
     let project = TestProject::with(DEPLOY);
     let run = start_run(&project, "r");
-    let refused = project.dagmar(&["approve", "r/sure", "--refuse"]);
-    assert_eq!(refused.out, "refused r/sure\n", "{refused:?}");
+    let refused = project.dagmar(&["approve", "r/sure", "--reject"]);
+    assert_eq!(refused.out, "rejected r/sure\n", "{refused:?}");
     assert_eq!(run.wait().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
     assert!(project.dagmar(&["show", "r"]).out.contains("rejected by "));

@@ -26,7 +26,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     let diff = project.dagmar(&["diff", "one", "three"]).out;
     assert!(diff.starts_with("one and three first differ in load\n"), "{diff}");
     assert!(diff.contains("\ndifferences before the first step\n  file rows-eu  "), "{diff}");
-    assert!(diff.contains("value rows  120 → 130"), "{diff}");
+    assert!(diff.contains("output rows  120 → 130"), "{diff}");
 
     project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));
     let other = project.dagmar(&["run", "--run-id", "four", "-p", "about=x", "-p", "region=us"]);
@@ -37,7 +37,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
         "first differ in load",
         "  parameter region  \"eu\" → \"us\"",
         "  command of check  [ $rows -gt 100 ] → [ $rows -gt 200 ]",
-        "  value rows  120 → 80",
+        "  output rows  120 → 80",
         "\ncheck\n  state  SUCCESS → FAIL",
     ] {
         assert!(diff.out.contains(part), "no {part:?} in {}", diff.out);

@@ -205,7 +205,7 @@ steps:
         diff.starts_with("one and two first differ in b\n\nno earlier difference found"),
         "{diff}"
     );
-    assert!(!diff.contains("value now"), "{diff}");
+    assert!(!diff.contains("output now"), "{diff}");
 }
 
 #[test]

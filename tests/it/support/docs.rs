@@ -179,12 +179,12 @@ impl Terminal {
     }
 
     /// Runs each line that starts with `$`, and compares its output with the lines that follow. A
-    /// command may only fail if the transcript shows an error or a failed run.
+    /// command may only fail if the transcript shows an error, a failed run or a difference.
     pub fn run_transcript(&self, location: &str, text: &str) {
         for (command, expected) in exchanges(text) {
             let output = self.run(command);
             assert_output_matches(&format!("{command}    # {location}"), &output.out, expected);
-            let shows_failure = expected.contains("error") || expected.contains('✗');
+            let shows_failure = ["error", "✗", "→"].iter().any(|sign| expected.contains(sign));
             assert!(output.code == Some(0) || shows_failure, "{location}: {command}: {output:?}");
         }
     }

@@ -12,7 +12,7 @@ steps:
   last: {needs: [each], command: 'exit 3', retry: 2}
 ";
 
-/// The queries in docs/configuration.md and their results, with `|` between the values of a row.
+/// Queries on the tables of docs/guides/integrations.md, and their results (`|` separates columns).
 pub const QUERIES: [(&str, &str); 6] = [
     ("SELECT run, pipeline, status, ended >= started FROM runs", "r|pipeline.yaml|FAIL|1"),
     ("SELECT step, attempts FROM steps WHERE status = 'FAIL'", "last|2"),

@@ -54,15 +54,15 @@ fn broken_citations_are_found() {
     }
 }
 
-/// A guarantee is a section `## C1. …` that names its tests after `Held by`.
+/// A guarantee is a section `## C1. …` that names its tests after `Tested by`.
 #[test]
 fn every_guarantee_cites_a_test() {
-    for (page, letter, count) in [("docs/contract.md", 'C', 22), ("docs/leases.md", 'L', 21)] {
+    for (page, letter, count) in [("docs/contract.md", 'C', 22), ("docs/leases.md", 'L', 24)] {
         assert_none((1..=count).filter_map(|number| {
             let heading = format!("{letter}{number}. ");
             let mut sections = repository::text(page).split("\n## ");
             let section = sections.find(|it| it.starts_with(&heading)).unwrap_or_default();
-            let (_, tests) = section.split_once("\nHeld by").unwrap_or_default();
+            let (_, tests) = section.split_once("\nTested by").unwrap_or_default();
             let cites_test = code_spans(tests).any(|span| as_test(span).is_some());
             (!cites_test).then(|| format!("{page}: {letter}{number} is missing or cites no test"))
         }));

@@ -161,7 +161,7 @@ fn a_local_run_is_limited_to_the_gpus_of_its_host() {
     let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
     let run = project.start_run("r");
     wait_until("the reason is known", || {
-        project.dagmar(&["why", "r"]).out.contains("local: has no gpus").then_some(())
+        project.dagmar(&["why", "r"]).out.contains("local: has no `gpus` resource").then_some(())
     });
     assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
     assert!(run.wait().err.contains("E0217"));

@@ -179,7 +179,7 @@ mod tests {
         check("echo \"of $DAGMAR_SECRET\"", Ok("of TOKEN"));
         check("echo no key >&2; exit 3", Err("failed with exit 3: no key"));
         check("true", Err("printed nothing"));
-        check("cat /dev/zero", Err("prints more than 1024 KiB"));
+        check("cat /dev/zero", Err("printed more than 1024 KiB"));
     }
 
     #[test]

@@ -303,8 +303,9 @@ fn connect_error(address: &Address, cause: &io::Error) -> Error {
         Error::new(Code::Unreachable, format!("cannot connect to a coordinator at {address}"));
     let error = error.with_detail(describe_io_error(cause));
     if address.is_loopback() {
-        error
-            .with_help(format!("coordinator --data DIR --listen {address}    starts a coordinator"))
+        error.with_help(format!(
+            "dagmar coordinator --data DIR --listen {address}    starts a coordinator"
+        ))
     } else {
         error.with_help("check the address in the first line of the coordinator's output")
     }

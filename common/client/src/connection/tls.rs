@@ -117,7 +117,7 @@ fn handshake_error(address: &Address, error: &io::Error) -> Error {
         Some(TlsError::InvalidMessage(_)) => {
             Error::new(Code::Unreachable, format!("the server at {address} does not support TLS"))
                 .with_detail("it is not a coordinator, or it only accepts local connections")
-                .with_help("coordinator --listen 0.0.0.0:7420    accepts remote connections")
+                .with_help("dagmar coordinator --listen 0.0.0.0:7420    accepts remote connections")
         }
         _ => Error::new(Code::Unreachable, format!("{address} closed the connection"))
             .with_detail(error.to_string())

@@ -230,9 +230,9 @@ codes! {
     UnusedPatch = "E0209",
     fix: "Correct the name under `patches`, or remove the patch.";
 
-    /// A step requests more resources than this machine has, so it would wait forever.
+    /// A step requests more resources than this machine or any worker has.
     ExceedsCapacity = "E0217",
-    fix: "Lower its `resources`, or run the pipeline on a cluster.";
+    fix: "Lower its `resources`, or run the pipeline on a cluster with a larger worker.";
 
     /// A command contains a template of another tool, such as Airflow's `{{ ds }}`. Dagmar passes
     /// it to the command unchanged.

@@ -35,7 +35,7 @@ impl Diagnostics {
         out
     }
 
-    /// The summary line: `3 errors, nothing submitted.`
+    /// The summary line: `Found 3 errors.`
     pub fn summary(&self) -> Option<String> {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         let counts =
@@ -46,8 +46,7 @@ impl Diagnostics {
         }
         let total = errors + warnings;
         let shown = if total > SHOWN_MAX { format!(" ({SHOWN_MAX} shown)") } else { String::new() };
-        let rest = if errors > 0 { ", nothing submitted." } else { "." };
-        Some(format!("{}{shown}{rest}", counts.join(" and ")))
+        Some(format!("Found {}{shown}.", counts.join(" and ")))
     }
 }
 

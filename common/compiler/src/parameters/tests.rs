@@ -225,7 +225,7 @@ fn an_undeclared_parameter_is_accepted_with_a_warning() {
  |
  = help: did you mean `name`?
 
-1 warning.
+Found 1 warning.
 ";
     assert_eq!(found.diagnostics.render(false), expected);
     let silent = initial("steps: {a: {type: stub}}\n", "", &[], &["any=y"]);

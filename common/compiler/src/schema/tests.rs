@@ -127,7 +127,9 @@ fn every_example_fits_the_schema() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let entries = std::fs::read_dir(dir).expect("list the examples").flatten();
     let mut count = 0;
-    for path in entries.map(|entry| entry.path()).filter(|path| path.is_file()) {
+    for path in
+        entries.map(|entry| entry.path()).filter(|path| path.extension() == Some("yaml".as_ref()))
+    {
         let text = std::fs::read_to_string(&path).expect("read the example");
         assert_eq!(check(&text), None, "{}", path.display());
         count += 1;

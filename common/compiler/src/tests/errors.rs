@@ -367,7 +367,7 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
     let found = crate::compile("p.yaml", &text).diagnostics;
     assert_eq!(found.count(crate::Severity::Error), 3_000);
     assert_eq!(found.iter().count(), crate::DIAGNOSTICS_MAX);
-    let summary = "3000 errors (50 shown), nothing submitted.";
+    let summary = "Found 3000 errors (50 shown).";
     assert_eq!(found.summary().as_deref(), Some(summary));
     assert_eq!(messages("steps: {a: {type: stub}}\n"), [""; 0]);
 }

@@ -14,8 +14,7 @@ fn every_example_compiles_without_a_diagnostic() {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(&dir).expect("list the examples") {
         let path = entry.expect("read the directory entry").path();
-        // Directories hold programs, not pipelines.
-        if path.is_dir() {
+        if path.extension().is_none_or(|extension| extension != "yaml") {
             continue;
         }
         let text =

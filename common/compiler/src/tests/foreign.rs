@@ -129,7 +129,7 @@ fn a_wrong_key_has_no_further_consequences() {
     };
     assert_eq!(codes(&chain("colour")), ["E0102", "E0208"]);
     assert_eq!(codes(&chain("depends_on")), ["E0102"]);
-    assert_eq!(codes(&format!("start_at: a\n{}", chain("neds"))), ["E0102"]);
+    assert_eq!(codes(&format!("start_at: a\n{}", chain("needds"))), ["E0102"]);
     // A step without `type: map` does not lack a command.
     assert_eq!(codes("steps: {a: {foreach: [1, 2]}}"), ["E0102"]);
     assert_eq!(codes("steps: {a: {iterate_on: l}}"), ["E0102"]);

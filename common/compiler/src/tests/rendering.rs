@@ -61,7 +61,7 @@ warning[E0206]: `x-old` is an annotation, not a step
    |
    = help: keys that start with `x-` are ignored; rename the step to run it
 
-3 errors and 1 warning, nothing submitted.
+Found 3 errors and 1 warning.
 ",
     );
 }
@@ -92,7 +92,7 @@ error[E0130]: invalid parameter name `a b`
   = help: names must be at most 255 bytes, without spaces, `=` or control
           characters
 
-2 errors, nothing submitted.
+Found 2 errors.
 ",
     );
 }
@@ -119,7 +119,7 @@ fn marks_far_apart_get_separate_excerpts() {
    |
    = help: use `needs: [a, b]` in `z` instead
 
-1 error, nothing submitted.
+Found 1 error.
 ",
     );
 }
@@ -134,7 +134,7 @@ error[E0102]: unknown key `retrys` in a task
 --> pipeline.yaml:1:5026
  = help: did you mean `retry`?
 
-1 error, nothing submitted.
+Found 1 error.
 ",
     );
 }
@@ -158,7 +158,7 @@ error[E0127]: unknown step type `x\\u{1b}y`
   = help: expected one of: task, stub, map, parallel, conditional, loop, dag,
           section, approval, success, fail
 
-2 errors, nothing submitted.
+Found 2 errors.
 ",
     );
     assert!(

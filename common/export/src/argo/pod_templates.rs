@@ -145,7 +145,7 @@ impl Writer<'_> {
         } else if self.graph.time_limit.is_some() {
             // Argo stops the steps at the time limit. The exit handler must distinguish that from
             // `argo stop`.
-            args.extend(["--began", "{{workflow.creationTimestamp}}"]);
+            args.extend(["--start-time", "{{workflow.creationTimestamp}}"]);
         }
         args.into()
     }

@@ -103,7 +103,7 @@ impl Writer<'_> {
         let mut args = args.to_vec();
         args.push("$$.Execution.Name".to_owned());
         if self.graph.time_limit.is_some() {
-            args.extend([quote("--began"), "$$.Execution.StartTime".to_owned()]);
+            args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
         }
         // A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
         // failed run must not exit with 0, so a retry would run its finalizers again.

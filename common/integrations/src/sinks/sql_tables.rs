@@ -13,7 +13,7 @@ use super::{EndedRun, RunSink};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
 use crate::sql::{self, Database, Row, RowSink, Table};
 
-/// The tables, as docs/configuration.md describes them. Columns are only ever added at the end.
+/// The tables that docs/guides/integrations.md describes. Columns are only ever added at the end.
 const TABLES: [Table; 6] = [
     Table {
         name: "runs",

@@ -194,15 +194,18 @@ impl Comparison<'_> {
                 }
             };
             if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
-                step_reasons
-                    .extend((previous.needs != current.needs).then(|| "dependencies".to_owned()));
                 step_reasons.extend(
-                    (previous.condition != current.condition).then(|| "condition".to_owned()),
+                    (previous.needs != current.needs).then(|| "dependencies changed".to_owned()),
+                );
+                step_reasons.extend(
+                    (previous.condition != current.condition)
+                        .then(|| "condition changed".to_owned()),
                 );
             }
             let reordered = reordered.get(name);
-            step_reasons
-                .extend(reordered.map(|value| format!("order of the steps that write {value}")));
+            step_reasons.extend(
+                reordered.map(|value| format!("order of the steps that write {value} changed")),
+            );
             reasons.insert(node, step_reasons);
         }
         let is_partly = |node: &NodeNo| {
@@ -269,11 +272,11 @@ impl Comparison<'_> {
             [NodeKind::Approval(earlier), NodeKind::Approval(approval)] => {
                 let [graph, changed] = self.graphs;
                 let differs = graph.approval_message(earlier) != changed.approval_message(approval);
-                differs.then(|| "approval message".to_owned()).into_iter().collect()
+                differs.then(|| "approval message changed".to_owned()).into_iter().collect()
             }
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
-                vec!["step type".to_owned()]
+                vec!["step type changed".to_owned()]
             }
             [NodeKind::Task(_), NodeKind::Stub] if self.external.has_stand_ins => {
                 self.changes.tasks.push(path.to_owned());
@@ -283,7 +286,7 @@ impl Comparison<'_> {
                 if matches!(kind, NodeKind::Task(_)) {
                     self.changes.tasks.push(path.to_owned());
                 }
-                (earlier != kind).then(|| "step type".to_owned()).into_iter().collect()
+                (earlier != kind).then(|| "step type changed".to_owned()).into_iter().collect()
             }
         }
     }
@@ -302,7 +305,7 @@ impl Comparison<'_> {
         let mut differences: Vec<String> = fields
             .iter()
             .filter(|(differs, _)| *differs)
-            .map(|(_, name)| name.to_string())
+            .map(|(_, name)| format!("{name} changed"))
             .collect();
         let names: BTreeSet<&String> =
             previous.env.iter().chain(&current.env).map(|(name, _)| name).collect();
@@ -312,11 +315,11 @@ impl Comparison<'_> {
         let variables = names
             .into_iter()
             .filter(|name| value(&previous.env, name) != value(&current.env, name));
-        differences.extend(variables.map(|name| format!("variable {name}")));
+        differences.extend(variables.map(|name| format!("variable {name} changed")));
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let unread_list = list.filter(|list| !(self.external.reads_list)(task, list));
         let parameters = self.external.parameters.keys().filter(|name| Some(*name) != unread_list);
-        differences.extend(parameters.map(|name| format!("parameter {name}")));
+        differences.extend(parameters.map(|name| format!("parameter {name} changed")));
         differences.extend((self.external.changed_files)(path, task));
         differences
     }
@@ -376,10 +379,10 @@ impl Comparison<'_> {
         if composite.is_dynamic() && earlier_bodies != bodies.len() {
             vec!["section is generated at run time".to_owned()]
         } else if !is_same {
-            vec!["control flow settings".to_owned()]
+            vec!["control flow settings changed".to_owned()]
         } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
-            vec!["loop body".to_owned()]
+            vec!["loop body changed".to_owned()]
         } else {
             if differs {
                 self.changes.partly_changed.insert(path.to_owned());

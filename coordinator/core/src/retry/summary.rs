@@ -60,7 +60,9 @@ impl PlanSummary {
             (NodeStatus::Skipped, false) => return instances.skipped += 1,
             (NodeStatus::Failed, false) => return instances.failed += 1,
             (NodeStatus::Succeeded, true) if is_selected => "selected",
-            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => "an upstream step runs again",
+            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => {
+                "depends on a step that runs again"
+            }
             (NodeStatus::Failed, true) => "failed before",
             _ if node.attempts.is_empty() => NOT_REACHED,
             (_, true) => "cancelled before",

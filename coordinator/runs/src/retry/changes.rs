@@ -107,6 +107,7 @@ pub(crate) fn find(
                 reasons.push(format!("output file {file}"));
             }
         }
+        reasons.iter_mut().for_each(|input| input.push_str(" changed"));
         reasons.extend(lost_results.get(path).cloned());
         reasons
     };

@@ -123,7 +123,7 @@ impl TokenIssuer {
         let (token, name) = (attempt.token, attempt.name);
         let refused = |message: &str| {
             Error::new(Code::Forbidden, message).with_help(
-                "dagmar token create ROLE    on the coordinator's machine creates a new token",
+                "dagmar token create ROLE    creates a new token; run it on a coordinator's machine",
             )
         };
         let unknown = || refused("the token is not valid for this cluster");

@@ -30,7 +30,8 @@ pub enum StoreError {
 /// The advice for a damaged log. A partial repair is unsafe: the replica would forget what it has
 /// acknowledged.
 const RESTORE_HELP: &str = "keep a copy of the directory, then restore from a backup or, if \
-    other replicas are running, replace this one with a new replica that has an empty directory";
+    other coordinators are running, replace this one with a coordinator that has an empty \
+    directory";
 
 impl StoreError {
     pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {

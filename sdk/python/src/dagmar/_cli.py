@@ -131,7 +131,7 @@ def _exception(error: Mapping[str, Any]) -> Error:
 
 def _format_diagnostic(diagnostic: Mapping[str, str]) -> str:
     # The column refers to the generated document, so it is dropped.
-    location = diagnostic["place"].rpartition(":")[0]
+    location = diagnostic["location"].rpartition(":")[0]
     text = f"{diagnostic['severity']}[{diagnostic['code']}]: {diagnostic['message']}"
     if location:
         text = f"{location}: {text}"

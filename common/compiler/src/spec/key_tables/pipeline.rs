@@ -617,8 +617,8 @@ pub const APPROVAL: Keys = Keys {
     ..Keys::new(
         "approval",
         "Approval",
-        "A manual gate: waits until a person approves or refuses it with `dagmar approve`. A \
-         refusal fails the step.",
+        "A manual gate: waits until a person approves or rejects it with `dagmar approve`. A \
+         rejection fails the step.",
     )
 };
 
