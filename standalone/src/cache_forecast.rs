@@ -37,7 +37,7 @@ pub(crate) fn cache_hits(
                     match predict_cache(&start, project.root(), &project.catalog()) {
                         Ok(CachePrediction::Hit(outputs)) => (Vec::new(), Some(outputs)),
                         Ok(CachePrediction::Miss(changed)) if !changed.is_empty() => {
-                            (changed, None)
+                            (changed.iter().map(|input| format!("{input} changed")).collect(), None)
                         }
                         Ok(_) => {
                             (vec!["no earlier run has a result for this step".to_owned()], None)

@@ -51,7 +51,7 @@ README_LINES = [
     Line("runs", "One-step run on a server (ms)", "p50_ms"),
     Line("model", "200 items that need a model"),
     Line("files-map", "Map over 400 files"),
-    Line("files-many", "Pass on 20,000 files"),
+    Line("files-many", "20,000 files to the next step"),
 ]
 
 
@@ -74,11 +74,14 @@ def replace_block(path: Path, name: str, content: str) -> None:
 
 
 def markdown_table(results: Results, lines: list[Line], engines: list[str]) -> str:
+    """The longer of the two lists runs down the page, so that the table stays narrow."""
     rows = [
-        ["Workload", *(ENGINES[engine].title for engine in engines)],
-        ["---", *("--:" for _ in engines)],
+        ["", *(ENGINES[engine].title for engine in engines)],
         *([line.label, *(cell(results, line, engine) for engine in engines)] for line in lines),
     ]
+    if len(engines) > len(lines):
+        rows = [list(column) for column in zip(*rows)]
+    rows.insert(1, ["---", *("--:" for _ in rows[0][1:])])
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND])
 
 

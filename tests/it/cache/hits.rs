@@ -43,7 +43,7 @@ fn a_step_runs_again_only_after_a_change() {
     project.write("raw.txt", "c\n");
     assert_eq!(
         project.dagmar(&["run", "--dry-run"]).out,
-        "clean  runs: file raw.txt\ncount  runs\n"
+        "clean  runs: file raw.txt changed\ncount  runs\n"
     );
     assert_eq!(run(&project, "r4", &[]), 2);
     let expected = "r4/clean  cache miss: inputs changed since r1/clean\n  file raw.txt\n";
@@ -71,7 +71,7 @@ fn a_plan_follows_cache_hits_down_the_graph() {
     project.write("raw.txt", "b\nc\n");
     project.remove("clean.txt");
     project.write("pipeline.yaml", &steps.replace("cat ", "sort "));
-    assert_eq!(plan(), "clean  keeps its result\ncount  runs: command\n");
+    assert_eq!(plan(), "clean  keeps its result\ncount  runs: command changed\n");
 }
 
 #[test]
@@ -243,7 +243,7 @@ steps:
     assert!(why("r2/g").contains("cache hit: reused the result of r1/g"), "{}", why("r2/g"));
     install("one", 2);
     let plan = dagmar("one", &["run", "--dry-run", "--use-cached", "r2"]).out;
-    let named = "runs: package tiny of python3";
+    let named = "runs: package tiny of python3 changed";
     assert_eq!(plan, format!("f  {named}\ng  {named}\n"));
     assert_eq!(run("one", "r3"), (2.into(), 2.into()));
     assert!(why("r3/f").ends_with("since r1/f\n  package tiny of python3\n"), "{}", why("r3/f"));

@@ -51,7 +51,7 @@ fn only_changed_steps_run_again() {
     assert_eq!(project.run_log("r2").expect("a run log")["use_cached"], true);
 
     project.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
-    assert!(plan(&project, &[]).ends_with("tell: runs: command"));
+    assert!(plan(&project, &[]).ends_with("tell: runs: command changed"));
     let third = project.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
     assert_eq!(third.code, Some(0), "{}", third.err);
     assert_eq!(project.dagmar(&["logs", "r3"]).out, "tell | there are 2\n");
@@ -67,8 +67,11 @@ fn only_changed_steps_run_again() {
 
     project.write("raw.txt", "c\n");
     let output = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
-    assert!(output.starts_with("load: runs: parameter cities, file raw.txt; "), "{output}");
-    assert!(output.contains("tell: runs: command, parameter cities"), "{output}");
+    assert!(
+        output.starts_with("load: runs: parameter cities changed, file raw.txt changed; "),
+        "{output}"
+    );
+    assert!(output.contains("tell: runs: command changed, parameter cities"), "{output}");
 }
 
 #[test]
@@ -141,17 +144,20 @@ fn every_input_of_a_step_invalidates_its_result() {
             .collect::<Vec<_>>()
     };
     assert_eq!(plan("test"), Vec::<String>::new());
-    assert_eq!(plan("prod"), ["inherited runs: variable STAGE"]);
+    assert_eq!(plan("prod"), ["inherited runs: variable STAGE changed"]);
     project.write(".env", "TOKEN=bbbb");
-    assert_eq!(plan("test"), ["secret runs: secret TOKEN"]);
+    assert_eq!(plan("test"), ["secret runs: secret TOKEN changed"]);
     project.write(".env", "TOKEN=aaaa");
     project.write("lib.sh", "echo 2");
-    assert_eq!(plan("test"), ["script runs: file lib.sh", "make runs: file lib.sh"]);
+    assert_eq!(
+        plan("test"),
+        ["script runs: file lib.sh changed", "make runs: file lib.sh changed"]
+    );
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "2");
     let readers =
         ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute", "make"];
-    assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv")));
+    assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv changed")));
 }
 
 /// File names that need quoting or escaping in a shell, and files above the step's directory.
@@ -184,9 +190,11 @@ fn a_changed_file_is_detected_under_any_name_and_path() {
     files.iter().for_each(|(project, name)| project.write(name, "new"));
     let output = plan(&project, &[]);
     let readers = ["quoted", "escaped", "parameter", "words", "variable"];
-    let mut expected = readers.map(|step| format!("{step}: runs: file my file.txt")).to_vec();
-    expected.extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt")));
-    expected.push(format!("outside: runs: file {outside}"));
+    let mut expected =
+        readers.map(|step| format!("{step}: runs: file my file.txt changed")).to_vec();
+    expected
+        .extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt changed")));
+    expected.push(format!("outside: runs: file {outside} changed"));
     for line in expected {
         assert!(output.contains(&line), "{line}, not: {output}");
     }
@@ -266,7 +274,7 @@ steps:
     // The retry has reused a result that was computed from the first file.
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("a  runs: file s.txt"), "{}", retried.err);
+    assert!(retried.err.contains("a  runs: file s.txt changed"), "{}", retried.err);
     assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], 2);
 }
 
@@ -278,7 +286,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("r  retry 1: 1 step keeps its result"), "{}", retried.err);
-    assert!(retried.err.contains("tell  runs: command"), "{}", retried.err);
+    assert!(retried.err.contains("tell  runs: command changed"), "{}", retried.err);
     assert_eq!(project.read("ran"), "load\ntell\ntell\n");
     assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
     let record = project.run_log("r").expect("a run log");
@@ -335,8 +343,8 @@ steps:
     let same = run("r2", ["one", "x"], &["--use-cached", "r1"]);
     assert!(same.contains("r2  reusing 2 results from r1"), "{same}");
     let changed = run("r3", ["two", "y"], &["--use-cached", "r1"]);
-    assert!(changed.contains("runs: secret TOKEN"), "{changed}");
-    assert!(changed.contains("runs: variable STAGE"), "{changed}");
+    assert!(changed.contains("runs: secret TOKEN changed"), "{changed}");
+    assert!(changed.contains("runs: variable STAGE changed"), "{changed}");
 }
 
 /// The lines of a plan without the workers, whose names differ from host to host.
@@ -361,7 +369,11 @@ steps:
     let steps = steps.replace("; false", "");
     project.write("pipeline.yaml", &steps);
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "r"]);
-    assert_eq!(verdicts(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
+    assert_eq!(
+        verdicts(&plan),
+        ["load  keeps its result", "tell  runs: command changed"],
+        "{plan:?}"
+    );
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
     assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
@@ -384,6 +396,6 @@ steps:
     assert_eq!((rerun.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{rerun:?}");
     project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
-    let expected = ["load  runs: file load.sh", "tell  runs: depends on load"];
+    let expected = ["load  runs: file load.sh changed", "tell  runs: depends on load"];
     assert_eq!(verdicts(&plan), expected, "{plan:?}");
 }

@@ -34,7 +34,7 @@ fn fixing_a_typo_in_one_list_item_reruns_one_item() {
     run_expecting(&project, r#"run --run-id r -p numbers=[1,"x",3]"#, 1);
     let edits = [
         ("[1,2,3]", "keeps 2 results, runs for 1 item: new item", json!([2, 3, 4])),
-        ("[7,2,3,4]", "keeps 2 results, runs 2 times", json!([8, 3, 4, 5])),
+        ("[7,2,3,4]", "keeps 2 results, runs for 2 items", json!([8, 3, 4, 5])),
         ("[7,2]", "2 steps keep their results", json!([8, 3])),
     ];
     for (list, expected, sums) in edits {

@@ -38,7 +38,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
         "  parameter region  \"eu\" → \"us\"",
         "  command of check  [ $rows -gt 100 ] → [ $rows -gt 200 ]",
         "  output rows  120 → 80",
-        "\ncheck\n  state  SUCCESS → FAIL",
+        "\ncheck\n  state  done → failed",
     ] {
         assert!(diff.out.contains(part), "no {part:?} in {}", diff.out);
     }

@@ -90,7 +90,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         [
             "load 1/0 ",
             "clean 0/1 failed before",
-            "each.*.ask 0/3 command",
+            "each.*.ask 0/3 command changed",
             "each.*.keep 2/1 failed before",
             "tell 0/1 depends on each",
             "other 1/0 ",
