@@ -156,7 +156,7 @@ fn check_retagged_image(engine: &Engine) {
     assert_eq!(dagmar("why --cache same/a").out, "same/a  cache hit: reused the result of old/a\n");
     assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  keeps its result\n");
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
-    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app\n");
+    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app changed\n");
     dagmar("run --run-id new");
     assert_eq!(project.run_log("new").expect("the run has a log")["parameters"]["v"], 2);
     let rerun = dagmar("reproduce old");

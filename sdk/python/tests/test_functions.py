@@ -167,4 +167,4 @@ def test_step_can_choose_its_interpreter(project: Project) -> None:
     project.write("env/pyvenv.cfg")
     assert plan() == ["file  keeps its result", "step  keeps its result"]
     project.write("env/lib/python3/site-packages/module.py", "V = 1")
-    assert plan() == ["file  runs: package module of env", "step  keeps its result"]
+    assert plan() == ["file  runs: package module of env changed", "step  keeps its result"]

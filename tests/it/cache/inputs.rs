@@ -35,7 +35,10 @@ fn an_edited_input_is_a_miss_and_stays() {
         let modified = fs::metadata(&raw).and_then(|it| it.modified()).expect("it has a time");
         project.write("data/raw.csv", "d\nc\n");
         File::open(&raw).and_then(|it| it.set_modified(modified)).expect("it is ours");
-        assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "s  runs: file data/raw.csv\n");
+        assert_eq!(
+            project.dagmar(&["run", "--dry-run"]).out,
+            "s  runs: file data/raw.csv changed\n"
+        );
         assert!(executes(&project, &["--run-id", "edited"]), "{catalog}");
         assert_eq!(project.read("data/raw.csv") + &project.read("data/clean.csv"), "d\nc\nc\nd\n");
         let why = project.dagmar(&["why", "--cache", "edited/s"]).out;
@@ -91,7 +94,7 @@ fn an_edited_output_makes_the_step_run_before_anything_is_restored() {
     assert!(executes(&project, &[]));
     project.remove("data/a.csv");
     project.write("data/z.csv", "mine\n");
-    assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "s  runs: file data/z.csv\n");
+    assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "s  runs: file data/z.csv changed\n");
     assert!(executes(&project, &[]));
     assert_eq!(project.read("seen"), "raw.csv\nz.csv\n");
 }

@@ -103,7 +103,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     assert_eq!(cluster.dagmar(&["logs", "a/one"], &third).out, "said\n");
     other.signal(Signal::INT);
     other.wait();
-    let join = "run there: coordinator join 127.0.0.1:";
+    let join = "run there: dagmar coordinator join 127.0.0.1:";
     wait_until("the first one is replaced", || {
         cluster.dagmar(&["cluster", "replace", &first], &third).out.find(join)
     });
