@@ -21,7 +21,7 @@ impl Reference {
         };
         let invalid = |reason: &str| {
             Error::new(Code::Usage, format!("invalid run or step {text:?}: {reason}"))
-                .with_help("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
+                .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, @latest or @failed")
         };
         if run.is_empty() {
             return Err(invalid("the run ID is missing"));

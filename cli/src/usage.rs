@@ -4,10 +4,22 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use clap::error::ContextKind;
 use dagmar_common::error::{Code, Error};
 
 use crate::options::ColorChoice;
 use crate::render::Screen;
+
+/// Commands and flags of other tools, each with what to use instead.
+const EQUIVALENTS: &[(&[&str], &str)] = &[
+    (&["status", "describe"], "use `dagmar show RUN`, or `dagmar ls` to list runs"),
+    (&["trigger", "submit", "repro"], "use `dagmar run FILE`"),
+    (&["clear", "rerun"], "use `dagmar retry RUN`, with `--step NAME` to select steps"),
+    (&["kill", "terminate"], "use `dagmar cancel RUN`"),
+    (&["backfill"], "start one run for each date: `dagmar run FILE -p day=DATE`"),
+    (&["--conf", "--param"], "pass parameters with `-p NAME=VALUE` or `--params FILE`"),
+    (&["--task"], "use `--step NAME` with `run` and `retry`, and `RUN/STEP` with other commands"),
+];
 
 /// Reports a parse error; help and version texts go to stdout.
 pub fn report(error: &clap::Error) -> ExitCode {
@@ -21,13 +33,26 @@ pub fn report(error: &clap::Error) -> ExitCode {
 }
 
 fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
-    let rendered = error.render();
+    let rendered = match equivalent(error) {
+        Some((word, tip)) => {
+            format!("error: unexpected argument '{word}' found\n\n  tip: {tip}\n").into()
+        }
+        None => error.render(),
+    };
     if requests_json(arguments) {
         return format!("{:#}\n", error_from_clap(&rendered.to_string()).to_json());
     }
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
     let rendered = if has_color { rendered.ansi().to_string() } else { rendered.to_string() };
     rendered.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
+}
+
+/// Replaces clap's suggestion of a similar spelling, such as `pause` for `status`.
+fn equivalent(error: &clap::Error) -> Option<(String, &'static str)> {
+    let word = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg));
+    let word = word?.to_string();
+    let (_, tip) = EQUIVALENTS.iter().find(|(words, _)| words.contains(&word.as_str()))?;
+    Some((word, tip))
 }
 
 /// Whether JSON output was asked for, even though the command line does not parse.
@@ -72,6 +97,12 @@ mod tests {
             rendered_error("ls --bogus").starts_with("error[E0002]: unexpected argument '--bogus'")
         );
         assert!(rendered_error("shwo").contains("E0002"));
+    }
+
+    #[test]
+    fn commands_and_flags_of_other_tools_get_an_equivalent() {
+        assert!(rendered_error("status r").contains("tip: use `dagmar show RUN`"));
+        assert!(rendered_error("run --conf {}").contains("-p NAME=VALUE"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::error::{Code, Error, sanitize, shell_quote};
 
 const WILDCARD: &str = "*";
 
-/// Characters that have a meaning in `RUN/MAP[ITEM].STEP:ATTEMPT`, and their escapes. Names never
+/// Characters that have a meaning in `RUN/MAP[INDEX].STEP:ATTEMPT`, and their escapes. Names never
 /// contain `%`.
 const ESCAPES: [(char, &str); 3] = [('[', "%5B"), (']', "%5D"), (':', "%3A")];
 
@@ -73,7 +73,7 @@ pub fn parse_step_path(path: &str) -> Result<String, Error> {
         error.with_help(format!("write it as {}", shell_quote(&sanitize(&expected))))
     } else {
         error
-            .with_detail("an item is written MAP[INDEX].STEP, and a branch PARALLEL.BRANCH.STEP")
+            .with_detail("use MAP[INDEX].STEP for a map item, or PARALLEL.BRANCH.STEP for a branch")
             .with_detail("in a name, write `[` as %5B and `]` as %5D")
     })
 }

@@ -167,7 +167,7 @@ fn replace(
     {
         return Ok(format!(
             "{message}\ncopy the certificate authority to the new host, then run there: \
-             coordinator join {peer_address} --data DIR --listen ADDRESS --store URL"
+             dagmar coordinator join {peer_address} --data DIR --listen ADDRESS --store URL"
         ));
     }
     Ok(message)

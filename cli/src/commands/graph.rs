@@ -32,10 +32,11 @@ const INNER_ROWS_MAX: usize = 50;
 #[derive(Clone, Debug, Args)]
 pub struct GraphArguments {
     /// Pipeline file or run to draw. A run is drawn with the states of its steps
+    /// [default: pipeline.yaml]
     #[arg(value_name = "FILE|RUN", add = crate::completion::runs_and_files())]
-    pub target: String,
+    pub target: Option<String>,
     /// Draw the timeline of a run, or of a map's items with RUN/MAP
-    #[arg(long)]
+    #[arg(long, requires = "target")]
     pub timeline: bool,
     /// Output format [default: mermaid, or svg with --timeline]
     #[arg(short, long, value_enum)]
@@ -61,7 +62,7 @@ pub enum GraphFormat {
 }
 
 pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
-    let (file, mut out) = (Path::new(&arguments.target), stdout());
+    let (target, mut out) = (arguments.target.as_deref(), stdout());
     let default = if arguments.timeline { GraphFormat::Svg } else { GraphFormat::Mermaid };
     let format = arguments.output.unwrap_or(default);
     if arguments.timeline && !matches!(format, GraphFormat::Svg | GraphFormat::Html) {
@@ -69,16 +70,11 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
             Error::new(Code::Usage, "--timeline only supports `-o svg` and `-o html`").into()
         );
     }
-    if !arguments.timeline && session.project.root().join(file).is_file() {
-        let mut source = source::collect(session, "graph", Some(file), &arguments.parameters)?;
-        source.is_graph_only = true;
-        let compiled = source.compile().map_err(Failure::Rejected)?;
-        let damaged = |error| Error::new(Code::Internal, format!("the graph is corrupt: {error}"));
-        let graph = decode(&compiled.graph).map_err(damaged)?;
-        write(&mut out, &graph, Box::new(std::iter::empty()), format, &arguments.target)?;
-    } else {
+    let is_run =
+        |target: &&str| arguments.timeline || !session.project.root().join(target).is_file();
+    if let Some(reference) = target.filter(is_run) {
         let (service, RunTarget { run, path, .. }) =
-            (&*session.service, session.resolve(&arguments.target)?);
+            (&*session.service, session.resolve(reference)?);
         if format == GraphFormat::Html {
             write_report(service, &run, &mut out)?;
         } else if arguments.timeline {
@@ -88,6 +84,20 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
             let run_log = service.run_log(&run)?;
             write(&mut out, &run_log.decode_graph()?, run_log.entries, format, run.as_str())?;
         }
+    } else {
+        let file = target.map(Path::new);
+        let mut source = source::collect(session, "graph", file, &arguments.parameters)?;
+        source.is_graph_only = true;
+        let compiled = source.compile().map_err(Failure::Rejected)?;
+        let corrupt = |error| Error::new(Code::Internal, format!("the graph is corrupt: {error}"));
+        let graph = decode(&compiled.graph).map_err(corrupt)?;
+        write(
+            &mut out,
+            &graph,
+            Box::new(std::iter::empty()),
+            format,
+            target.unwrap_or("pipeline"),
+        )?;
     }
     out.flush()?;
     Ok(Exit::Success)

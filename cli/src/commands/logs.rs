@@ -16,7 +16,7 @@ use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct LogsArguments {
-    /// Run or step: RUN, RUN/STEP, RUN/MAP[ITEM] or RUN/STEP:ATTEMPT
+    /// Run or step: RUN, RUN/STEP, RUN/MAP[INDEX] or RUN/STEP:ATTEMPT
     #[arg(add = crate::completion::runs())]
     pub run: String,
     /// Stream new output until the run or step finishes

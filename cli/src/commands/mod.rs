@@ -271,7 +271,10 @@ impl Command {
     fn scope(&self) -> CommandScope {
         use Command::*;
         match self {
-            Graph(graph) if !graph.timeline && Path::new(&graph.target).is_file() => {
+            Graph(graph)
+                if !graph.timeline
+                    && graph.target.as_ref().is_none_or(|it| Path::new(it).is_file()) =>
+            {
                 CommandScope::Directory
             }
             Import(import) if !import::names_run(import) => CommandScope::Directory,
@@ -327,7 +330,7 @@ fn take_bundle(command: &mut Command) -> Option<String> {
         Command::Show(arguments) => &mut arguments.run,
         Command::Logs(arguments) => &mut arguments.run,
         Command::Why(arguments) => &mut arguments.run,
-        Command::Graph(arguments) => &mut arguments.target,
+        Command::Graph(arguments) => arguments.target.as_mut()?,
         Command::Ui(arguments) => arguments.run.as_mut()?,
         _ => return None,
     };

@@ -32,8 +32,8 @@ pub struct RetryArguments {
     /// `MAP[3].STEP`. Works on live runs. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub step: Vec<String>,
-    /// Rerun this map item. If there are several maps, select one with --step
-    #[arg(long, value_name = "N")]
+    /// Rerun the map item with this index. If there are several maps, select one with --step
+    #[arg(long, value_name = "INDEX")]
     pub item: Vec<u32>,
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]

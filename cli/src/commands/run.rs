@@ -43,7 +43,7 @@ pub struct RunArguments {
     pub command: Vec<String>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
-    /// Run only this step: NAME or MAP[ITEM].NAME
+    /// Run only this step: NAME or MAP[INDEX].NAME
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
     pub step: Option<String>,
     /// Use the parameters of an earlier run. With --step, use the step's inputs from that run

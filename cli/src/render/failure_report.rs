@@ -16,6 +16,9 @@ const NAME_WIDTH_MIN: usize = 30;
 /// Lines for the listed steps and their output.
 const STEP_LINES: usize = 10;
 
+/// The rows on the screen of one line of output.
+type WrappedLine = Vec<String>;
+
 /// Collects the first failed steps of a run log, and counts the rest.
 #[derive(Debug, Default)]
 pub struct Failures {
@@ -106,13 +109,12 @@ impl Failures {
             self.shown.extend(self.first_composite.take());
         }
         let Some(first) = self.shown.first() else { return Vec::new() };
-        let outputs: Vec<Vec<String>> =
+        let outputs: Vec<Vec<WrappedLine>> =
             self.shown.iter().map(|step| last_lines(&step.node, screen)).collect();
         let mut lines = vec![String::new()];
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
             lines.push(headline(failure, screen.width));
-            let last = &output[output.len() - share..];
-            lines.extend_from_slice(last);
+            lines.extend(tail(output, share));
         }
         let more = self.count.saturating_sub(self.shown.len() as u64);
         if more > 0 {
@@ -128,14 +130,25 @@ impl Failures {
 }
 
 /// Divides the remaining lines fairly: a step that needs fewer leaves the rest to the others.
-fn shares(outputs: &[Vec<String>]) -> Vec<usize> {
+fn shares(outputs: &[Vec<WrappedLine>]) -> Vec<usize> {
+    let needs: Vec<usize> = outputs.iter().map(|lines| lines.iter().map(Vec::len).sum()).collect();
     let mut shares = vec![0; outputs.len()];
     for _ in outputs.len()..STEP_LINES {
-        let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < outputs[*at].len());
+        let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < needs[*at]);
         let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else { break };
         shares[next] += 1;
     }
     shares
+}
+
+/// The last lines in at most `rows` rows. A line that fits only partly keeps its start.
+fn tail(lines: &[WrappedLine], mut rows: usize) -> Vec<String> {
+    let mut kept = Vec::new();
+    for line in lines.iter().rev() {
+        kept.push(&line[..line.len().min(rows)]);
+        rows = rows.saturating_sub(line.len());
+    }
+    kept.into_iter().rev().flatten().cloned().collect()
 }
 
 /// The name that a step has in all items: `map.work` for `map.3.work`.
@@ -173,14 +186,14 @@ fn headline(FailedStep { name, node }: &FailedStep, width: usize) -> String {
     line(&reason_text, &format!("  {}", details.join(", ")))
 }
 
-fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
+fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
     let Some(last) = node.attempts.last() else { return Vec::new() };
     let written = last.last_lines.lines().filter(|line| !line.trim().is_empty());
-    let mut lines: Vec<String> =
-        written.flat_map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width)).collect();
+    let mut lines: Vec<WrappedLine> =
+        written.map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width)).collect();
     let missing = display::missing_output(last);
     if !missing.is_empty() {
-        lines.extend(wrapped(&missing, "  ! ", screen.width));
+        lines.push(wrapped(&missing, "  ! ", screen.width));
     }
     lines
 }
@@ -191,6 +204,13 @@ mod tests {
     use dagmar_common::record::{AttemptRecord, AttemptStatus, RepeatedFrames};
 
     use super::*;
+
+    #[test]
+    fn a_line_that_fits_only_partly_keeps_its_start() {
+        let lines = [vec!["old".to_owned()], vec!["cause".to_owned(), "advice".to_owned()]];
+        assert_eq!(tail(&lines, 1), ["cause"]);
+        assert_eq!(tail(&lines, 3), ["old", "cause", "advice"]);
+    }
 
     fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
         let mut failures = Failures::default();

@@ -13,12 +13,14 @@ pub struct StepFilter {
     attempt: Option<u32>,
     found_step: bool,
     found_attempt: bool,
+    /// The first step that has the selected name, wherever it is.
+    namesake: Option<String>,
 }
 
 impl StepFilter {
     /// Without a path, every entry is kept.
     pub fn new(path: Option<String>, attempt: Option<u32>) -> Self {
-        StepFilter { path, attempt, found_step: false, found_attempt: false }
+        StepFilter { path, attempt, found_step: false, found_attempt: false, namesake: None }
     }
 
     /// Passes the selected parts of the next entry to `emit`.
@@ -34,6 +36,10 @@ impl StepFilter {
                     if let Some(number) = self.attempt.filter(|_| *node.path == *selected) {
                         node.attempts = node.attempt(number).cloned().into_iter().collect();
                         self.found_attempt |= !node.attempts.is_empty();
+                    }
+                    let has_name = node.path.rsplit('.').next() == selected.rsplit('.').next();
+                    if has_name && self.namesake.is_none() {
+                        self.namesake = Some(node.path.to_string());
                     }
                     node.path.clone()
                 }
@@ -51,7 +57,16 @@ impl StepFilter {
     /// Fails if the step or the attempt was not among the entries.
     pub fn check_found(&self, run: &RunId) -> Result<(), Error> {
         match (&self.path, self.attempt) {
-            (Some(path), _) if !self.found_step => Err(no_such_step(run, path)),
+            (Some(path), _) if !self.found_step => {
+                let hint = |path: &String| {
+                    format!("did you mean `{}`?", escape_invisible(&format_step_path(path)))
+                };
+                Err(self
+                    .namesake
+                    .iter()
+                    .map(hint)
+                    .fold(no_such_step(run, path), Error::with_detail))
+            }
             (Some(path), Some(number)) if !self.found_attempt => {
                 Err(no_such_attempt(run, path, number))
             }

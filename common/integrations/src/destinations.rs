@@ -347,7 +347,7 @@ impl From<DestinationRefusal> for Error {
                     .with_help(format!("dagmar lint -c FILE    to show the configured {kind}"));
             }
             RefusalReason::Unknown(_) => Error::new(Code::Usage, message).with_detail(
-                "names are defined by a cluster's operator and are not available in local runs",
+                "named services exist only on clusters, where the operator defines them",
             ),
             RefusalReason::Variable => Error::new(Code::Forbidden, message)
                 .with_detail("runs cannot read the environment of a coordinator"),

@@ -82,15 +82,16 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
         let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
         if !reason.is_empty() {
-            detail += &format!(" {reason}");
+            detail += &format!(" ({reason})");
         }
         if let Some(took) = display::format_attempt_duration(attempt.status, attempt.duration) {
             detail += &format!(" after {took}");
         }
         detail
     });
-    let item =
-        item.filter(|item| !item.label.is_empty()).map(|item| format!("item: {}", item.label));
+    let item = item
+        .filter(|item| !item.label.is_empty())
+        .map(|item| format!("item value: {}", item.label));
     let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
     let details = item.chain(details).collect();
     Explanation { details, ..Explanation::new(node.path.clone(), message) }

@@ -123,6 +123,10 @@ def test_compiler_error_points_at_the_pipeline(project: Project) -> None:
             "ShellTask has no option `timout`; did you mean `timeout`",
         ),
         (
+            lambda: ShellTask("a", "ls", retries=1),  # type: ignore[call-arg]
+            "ShellTask has no option `retries`; did you mean `retry`",
+        ),
+        (
             lambda: Pipeline([Stub("a")]).run(parameters={"x": {1}}),
             r"\{1\} is not valid in a pipeline;",
         ),

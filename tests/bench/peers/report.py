@@ -46,7 +46,7 @@ PAGE_LINES = [
 ]
 
 README_LINES = [
-    Line("hello", "3 steps, cold start"),
+    Line("hello", "3 steps, with client startup"),
     Line("fan", "Map over 2,000 items"),
     Line("runs", "One-step run on a server (ms)", "p50_ms"),
     Line("model", "200 items that need a model"),

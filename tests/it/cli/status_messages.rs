@@ -134,5 +134,20 @@ steps:
     let show = project.dagmar(&["show", "r"]);
     assert!(show.out.contains("load[1].parse (south.csv)  ✗ failed"), "{}", show.out);
     let why = project.dagmar(&["why", "r/load[1].parse"]);
-    assert!(why.out.contains("item: south.csv"), "{}", why.out);
+    assert!(why.out.contains("item value: south.csv"), "{}", why.out);
+}
+
+#[test]
+fn a_step_that_is_not_found_suggests_one_with_the_same_name() {
+    let project = TestProject::with(
+        "parameters: {items: [a]}
+steps:
+  each: {type: map, iterate_on: items, iterate_as: item, branch: {steps: {fit: {command: echo}}}}",
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    for command in ["logs", "show"] {
+        let output = project.dagmar(&[command, "r/fit"]);
+        assert!(output.err.contains("did you mean `each[0].fit`?"), "{output:?}");
+    }
+    assert!(project.dagmar(&["graph"]).out.contains("each"), "the default is pipeline.yaml");
 }

@@ -24,11 +24,11 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
             ),
             (true, _) if is_chain_link(link) && !to.kind.is_terminal() => (
                 format!("`{keyword}` of the finalizer `{from_name}` must be `success` or `fail`"),
-                "make the other step a finalizer too, and add this step to its `needs`",
+                "to run a step after a finalizer, give it `when: always()` and `needs`",
             ),
             (true, false) if !is_chain_link(link) => (
                 format!("`{to_name}` cannot depend on the finalizer `{from_name}`"),
-                "only finalizers can depend on a finalizer; add `when: always()`",
+                "a finalizer runs after all other steps, so only another finalizer can depend on it",
             ),
             _ => continue,
         };

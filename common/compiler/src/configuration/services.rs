@@ -342,8 +342,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
         (Some(url), None) => ServiceAddress::Url(check_http_url(url, "webhook", report)?),
         (None, None) => {
             let message = "the notifier is missing `url`";
-            let help = "set `url`, or use `url_variable: NAME` to read it from the environment \
-                        when a run ends and keep it out of the run log";
+            let help = "set `url`, or set `url_variable: NAME` to keep the URL out of the run log";
             report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
             return None;
         }

@@ -234,7 +234,7 @@ codes! {
     ExceedsCapacity = "E0217",
     fix: "Lower its `resources`, or run the pipeline on a cluster with a larger worker.";
 
-    /// A command contains a template of another tool, such as Airflow's `{{ ds }}`. Dagmar passes
+    /// A command or a value contains a template of another tool, such as Airflow's `{{ ds }}`. Dagmar passes
     /// it to the command unchanged.
     ForeignTemplate = "E0218",
     fix: "Use an environment variable instead: each parameter is available as `$name`.";

@@ -177,7 +177,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 reject(scalar.span, error, report);
                 return None;
             }
-            foreign_templates::check(scalar, true, report);
+            foreign_templates::check(scalar, foreign_templates::Usage::Script, report);
             Some(TaskCommand::Script { text: scalar.text.to_owned(), shell: shell.clone() })
         }
         View::List(list) => {
@@ -187,7 +187,11 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 let error = match word.view() {
                     View::Scalar(scalar) if !scalar.is_null() => {
                         argv.push(scalar.text.to_owned());
-                        foreign_templates::check(scalar, false, report);
+                        foreign_templates::check(
+                            scalar,
+                            foreign_templates::Usage::Argument,
+                            report,
+                        );
                         let subject = format!("element {} of `command`", index + 1);
                         validate_text(&subject, scalar.text, COMMAND_ARGUMENT_BYTES_MAX)
                     }

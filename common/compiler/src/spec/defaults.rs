@@ -7,7 +7,7 @@ use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
-use super::python;
+use super::{foreign_templates, python};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
@@ -111,7 +111,10 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
                 report.error(DiagnosticCode::Variable, scalar.span, message);
                 continue;
             }
-            View::Scalar(scalar) => scalar.text.to_owned(),
+            View::Scalar(scalar) => {
+                foreign_templates::check(scalar, foreign_templates::Usage::Value, report);
+                scalar.text.to_owned()
+            }
             _ => {
                 Field { key: name, value }.reject::<()>("a string", report);
                 continue;

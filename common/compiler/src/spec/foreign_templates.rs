@@ -60,22 +60,33 @@ const OUTPUT: &str =
 const ITEM: &str = "in a map with `iterate_as: item`, write `$item`";
 const ENVIRONMENT: &str = "`dagmar help step-environment` lists the variables that a step can read";
 
-/// Warns about the templates in a script, or in one argument of a command that has no shell.
-pub(super) fn check(scalar: Scalar<'_>, has_shell: bool, report: &mut Report<'_>) {
+/// Where a text is used. The advice is written for a script.
+#[derive(Clone, Copy)]
+pub(super) enum Usage {
+    Script,
+    /// One argument of a command that has no shell.
+    Argument,
+    /// A variable in `env`, or the default of a parameter.
+    Value,
+}
+
+/// Warns about the templates in a text.
+pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
     if !scalar.text.contains("{{") {
         return;
     }
     for (template, mut help) in scalar.text.lines().flat_map(templates).take(WARNINGS_MAX) {
-        if !has_shell {
-            help += "; `command` must be a string for a shell to expand variables";
-        }
+        help += match usage {
+            Usage::Script => "",
+            Usage::Argument => "; `command` must be a string for a shell to expand variables",
+            Usage::Value => "; only `command` is expanded by a shell, so do this there",
+        };
         // Escapes and folded lines make the value differ from its source.
         let start = scalar.span.start as usize;
         let written = report.source.text.get(start..scalar.span.end as usize);
         let offset = written.and_then(|written| written.find(template)).map(|at| start + at);
         let span = offset.map_or(scalar.span, |at| SourceSpan::new(at..at + template.len()));
-        let message =
-            format!("`{}` is not expanded: commands are not templates", sanitize(template));
+        let message = format!("`{}` is not expanded: Dagmar has no templates", sanitize(template));
         report.warning(DiagnosticCode::ForeignTemplate, span, message).help(help);
     }
 }

@@ -5,7 +5,7 @@ use dagmar_common::parameter;
 use dagmar_common::value::Value;
 
 use super::field_reader::{Field, Fields};
-use super::{confusables, key_tables};
+use super::{confusables, foreign_templates, key_tables};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};
@@ -64,6 +64,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     let Some(map) = field.map(report) else { return Vec::new() };
     let mut parameters = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
+        check_templates(value, report);
         if !check_parameter_name(name, report) {
             continue;
         }
@@ -125,6 +126,12 @@ fn is_misspelled(map: Map<'_>) -> bool {
     })
 }
 
+fn check_templates(default: Yaml<'_>, report: &mut Report<'_>) {
+    if let View::Scalar(scalar) = default.view() {
+        foreign_templates::check(scalar, foreign_templates::Usage::Value, report);
+    }
+}
+
 fn is_kind(value: Yaml<'_>) -> bool {
     match value.view() {
         View::Scalar(scalar) => KINDS.iter().any(|(word, _)| *word == scalar.text),
@@ -139,7 +146,10 @@ fn read_declaration<'t>(
 ) -> Option<ParameterSpec<'t>> {
     let fields = Fields::read(map, key_tables::PARAMETER, "a parameter", report);
     let default = match fields.get("default") {
-        Some(field) => Some((field, to_value(field.value, report)?)),
+        Some(field) => {
+            check_templates(field.value, report);
+            Some((field, to_value(field.value, report)?))
+        }
         None if fields.has_misspelling_of("default") => return None,
         None => None,
     };

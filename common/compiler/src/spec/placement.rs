@@ -123,8 +123,10 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     let number = scalar.text.parse().ok().filter(|number: &i32| number.abs() <= PRIORITY_MAX);
     if number.is_none() {
         let found = describe_value(field.value);
-        let message = format!("`priority` must be an integer, found {found}");
-        let help = format!("use -{PRIORITY_MAX} to {PRIORITY_MAX}; higher priorities run first");
+        let message = format!(
+            "`priority` must be an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}, found {found}"
+        );
+        let help = "higher priorities run first";
         report.error(DiagnosticCode::Number, field.span(), message).help(help);
     }
     number

@@ -57,14 +57,14 @@ fn invalid_finalizers_are_rejected() {
              finalizers run automatically, and an `on_failure` would hide the failure)",
             "2:44 E0151 the finalizer `clean` cannot be the `on_failure` of `a` (remove this key: \
              finalizers run automatically, and an `on_failure` would hide the failure)",
-            "3:45 E0151 `next` of the finalizer `clean` must be `success` or `fail` (make the \
-             other step a finalizer too, and add this step to its `needs`)",
+            "3:45 E0151 `next` of the finalizer `clean` must be `success` or `fail` (to run \
+             a step after a finalizer, give it `when: always()` and `needs`)",
         ],
     );
     check(
         "steps:\n  clean: {type: stub, when: always()}\n  a: {type: stub, needs: [clean]}\n",
-        &["3:27 E0151 `a` cannot depend on the finalizer `clean` (only finalizers can depend on \
-             a finalizer; add `when: always()`)"],
+        &["3:27 E0151 `a` cannot depend on the finalizer `clean` (a finalizer runs after all \
+             other steps, so only another finalizer can depend on it)"],
     );
 }
 

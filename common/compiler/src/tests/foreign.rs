@@ -144,7 +144,7 @@ fn template_warnings(script: &str) -> Vec<String> {
 fn templates_of_other_tools_get_a_warning() {
     assert_eq!(
         template_warnings("./load {{ ds }} logs/{{ ds }}"),
-        ["5:14 E0218 `{{ ds }}` is not expanded: commands are not templates (no variable holds \
+        ["5:14 E0218 `{{ ds }}` is not expanded: Dagmar has no templates (no variable holds \
           the scheduled time; use the clock, as in `$(date +%F)`, or declare a parameter such as \
           `day` and write `$day`)"]
     );
@@ -166,6 +166,14 @@ fn templates_of_other_tools_get_a_warning() {
     }
     let found = messages("steps: {a: {command: [echo, '{{ run_id }}']}}");
     assert!(matches!(&*found, [only] if only.contains("must be a string")), "{found:?}");
+    for key in [
+        "env: {D: '{{ ds }}'}",
+        "parameters: {d: '{{ ds }}'}",
+        "parameters: {d: {default: '{{ ds }}'}}",
+    ] {
+        let found = messages(&format!("{key}\nsteps: {{a: {{command: echo}}}}"));
+        assert!(matches!(&*found, [only] if only.contains("E0218")), "{key}: {found:?}");
+    }
 }
 
 #[test]

@@ -117,7 +117,7 @@ fn resources_labels_and_priorities_are_validated() {
     );
     check_task(
         "priority: high",
-        &["2:29 E0119 `priority` must be an integer, found `high` (use -1000000 to 1000000; \
+        &["2:29 E0119 `priority` must be an integer from -1000000 to 1000000, found `high` (\
              higher priorities run first)"],
     );
 }

@@ -118,7 +118,7 @@ fn report_divergence(comparison: StateComparison, driver: &DriverHandle) {
         StateComparison::Equal => {}
         StateComparison::Undecided(index) => tracing::error!(
             "the states of two coordinators diverged at or before entry {index}; a third \
-             coordinator is needed to decide which one stops"
+             coordinator is needed to determine which state is correct"
         ),
         StateComparison::LocalDiverged(index) => {
             // A driver that has stopped needs no report.

@@ -374,8 +374,8 @@ def _missing_parameters(names: list[str], target: str) -> StepError:
     plural = "s" if len(names) > 1 else ""
     return StepError(
         f"`{target}` needs the parameter{plural} {listed}; available parameters: {available}."
-        f" Declare it under `parameters`, pass it with `-p {names[0]}=…`, or return it from an"
-        " earlier step"
+        f" Declare it under `parameters`, pass it with `-p {names[0]}=…`, or list it under"
+        " `returns` in an earlier step"
     )
 
 

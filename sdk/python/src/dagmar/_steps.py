@@ -249,6 +249,15 @@ def as_list(steps: Any) -> Sequence[Any]:
     return steps if isinstance(steps, (list, tuple)) else [steps]
 
 
+#: Our names for the options of other tools, where similar spelling would mislead.
+_SYNONYMS = {
+    "retries": "retry",
+    "depends_on": "needs",
+    "execution_timeout": "timeout",
+    "artifacts": "catalog",
+    "trigger_rule": "when",
+}
+
 _EDGE_OPTIONS = ("needs", "next", "on_failure", "terminate_with_success", "terminate_with_failure")
 
 
@@ -266,7 +275,7 @@ def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
         if option not in known:
             import difflib
 
-            matches = difflib.get_close_matches(option, known, 1)
+            matches = difflib.get_close_matches(_SYNONYMS.get(option, option), known, 1)
             suggestion = f"; did you mean `{matches[0]}`?" if matches else ""
             raise PipelineError(f"{owner} has no option `{option}`{suggestion}")
 
