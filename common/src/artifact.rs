@@ -1,23 +1,29 @@
 //! Artifacts: the files that steps pass to each other, and the patterns that select them.
 //!
-//! Artifacts flow between steps like parameters, with the same visibility rules. Only the hash is
-//! passed, as an output of the kind [`OutputKind::File`].
+//! Artifacts flow between steps like parameters, with the same visibility rules. Only a hash is
+//! passed, as an output of the kind [`OutputKind::File`]: that of one file, or that of the tree of
+//! all files that a pattern has matched.
 
+use std::fmt;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
-use crate::error::{Code, Error};
+use crate::data::{FileContent, FileLocation, TreeRef, is_plain_path};
 use crate::ids::{Digest, RunId};
 use crate::lease::{OutputSource, OutputValue};
 use crate::limits::PATH_PATTERN_BYTES_MAX;
 use crate::output::OutputKind;
+use crate::record::display::format_count;
 use crate::step_path::format_step_reference;
 use crate::value::Value;
 
 const EXECUTABLE_FLAG: &str = "program";
 const NOT_STORED_FLAG: &str = "not-copied";
+const POSITION_PREFIX: &str = "at=";
+/// Ends the directory in the name of a tree. It cannot occur in the path of a file.
+const TREE_SEPARATOR: &str = "//";
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
@@ -39,7 +45,24 @@ pub const PUT_LINKS_DIR: &str = ".dagmar/objects/of the step";
 
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 
-/// An artifact that a step produced.
+/// What one `put` has stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Artifact {
+    File(ArtifactFile),
+    Tree(ArtifactTree),
+}
+
+/// The files that a directory or a pattern has matched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArtifactTree {
+    /// The directory to which the paths in the tree are relative. Empty for that of the step.
+    pub base: Arc<str>,
+    pub tree: TreeRef,
+    /// False after `store_copy: false`: the tree lists only the hashes of its files.
+    pub is_stored: bool,
+}
+
+/// A single file that a step produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArtifactFile {
     /// Relative to the directory of its step.
@@ -96,23 +119,6 @@ impl ArtifactFile {
         OutputValue { key, value: Value::text(&text), source: OutputSource::Variable }
     }
 
-    /// Serializes a list of files as the content of a blob.
-    pub fn encode_list(files: &[ArtifactFile]) -> String {
-        let files = files.iter().map(ArtifactFile::to_output);
-        let entries =
-            files.map(|output| serde_json::json!([&*output.key, output.value.unquoted()]));
-        serde_json::Value::Array(entries.collect()).to_string()
-    }
-
-    /// Parses the result of [`ArtifactFile::encode_list`].
-    pub fn decode_list(text: &[u8]) -> Result<Vec<ArtifactFile>, Error> {
-        let entries: Vec<(String, String)> = serde_json::from_slice(text)
-            .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
-        let files =
-            entries.iter().map(|(name, text)| ArtifactFile::from_output(name, &Value::text(text)));
-        Ok(files.flatten().collect())
-    }
-
     /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
     pub fn from_output(name: &str, value: &Value) -> Option<ArtifactFile> {
         let path = OutputKind::File.name_in(name).filter(|path| is_artifact_path(path))?;
@@ -125,20 +131,143 @@ impl ArtifactFile {
             match word {
                 EXECUTABLE_FLAG => file.is_executable = true,
                 NOT_STORED_FLAG => file.is_stored = false,
+                _ if word.starts_with(POSITION_PREFIX) => {}
                 _ => return None,
             }
         }
         Some(file)
     }
+
+    pub fn content(&self) -> FileContent {
+        let location = if self.is_stored { FileLocation::Blob } else { FileLocation::Unstored };
+        FileContent {
+            hash: self.blob,
+            size: self.size,
+            is_executable: self.is_executable,
+            location,
+        }
+    }
+}
+
+impl ArtifactTree {
+    /// The tree as an output. `paths` is the hash of its paths. A tree with the same paths hides
+    /// this one completely, so it may replace it; any other gets a different key.
+    pub fn to_output(&self, paths: Digest) -> OutputValue {
+        let TreeRef { root, hash, files, size } = self.tree;
+        let mut text = format!("{root} {hash} {files} {size}");
+        if !self.is_stored {
+            text.extend([" ", NOT_STORED_FLAG]);
+        }
+        let key = OutputKind::File.key(&format!("{}{TREE_SEPARATOR}{paths:.32}", self.base));
+        OutputValue { key, value: Value::text(&text), source: OutputSource::Variable }
+    }
+
+    pub fn from_output(name: &str, value: &Value) -> Option<ArtifactTree> {
+        let (base, _) = OutputKind::File.name_in(name)?.split_once(TREE_SEPARATOR)?;
+        if !base.is_empty() && !is_artifact_path(base) {
+            return None;
+        }
+        let text = value.as_text()?;
+        let mut words = text.split(' ');
+        let (root, hash) = (Digest::from_hex(words.next()?)?, Digest::from_hex(words.next()?)?);
+        let (files, size) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let is_stored = !words.any(|word| word == NOT_STORED_FLAG);
+        Some(ArtifactTree {
+            base: base.into(),
+            tree: TreeRef { root, hash, files, size },
+            is_stored,
+        })
+    }
+}
+
+impl Artifact {
+    /// Reads one output; None if it is not an artifact.
+    pub fn from_output(name: &str, value: &Value) -> Option<Artifact> {
+        let file = ArtifactFile::from_output(name, value).map(Artifact::File);
+        file.or_else(|| ArtifactTree::from_output(name, value).map(Artifact::Tree))
+    }
+
+    /// The path of the file, or the directory that contains all files of the tree.
+    pub fn path(&self) -> &str {
+        match self {
+            Artifact::File(file) => &file.path,
+            Artifact::Tree(tree) => &tree.base,
+        }
+    }
+
+    /// Equal for equal contents.
+    pub fn hash(&self) -> Digest {
+        match self {
+            Artifact::File(file) => file.blob,
+            Artifact::Tree(tree) => tree.tree.hash,
+        }
+    }
+
+    pub fn size(&self) -> u64 {
+        match self {
+            Artifact::File(file) => file.size,
+            Artifact::Tree(tree) => tree.tree.size,
+        }
+    }
+
+    pub fn is_stored(&self) -> bool {
+        match self {
+            Artifact::File(file) => file.is_stored,
+            Artifact::Tree(tree) => tree.is_stored,
+        }
+    }
+
+    /// Whether the pattern can match one of its files. Only its listing can tell for a tree.
+    pub fn may_match(&self, pattern: &PathPattern) -> bool {
+        match self {
+            Artifact::File(file) => pattern.matches(&*file.path),
+            Artifact::Tree(_) => self.overlaps(Path::new(pattern.base())),
+        }
+    }
+
+    /// Whether the artifact is at, above or below a path.
+    pub fn overlaps(&self, path: &Path) -> bool {
+        let own = Path::new(self.path());
+        own.starts_with(path) || path.starts_with(own)
+    }
+}
+
+/// `model.bin`, or `images/ (20,000 files)`.
+impl fmt::Display for Artifact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Artifact::File(file) => f.write_str(&file.path),
+            Artifact::Tree(ArtifactTree { base, tree, .. }) => {
+                let base = if base.is_empty() { "." } else { base };
+                write!(f, "{base}/ ({})", format_count(tree.files, "file"))
+            }
+        }
+    }
+}
+
+/// Records in the value of an artifact where inside a composite it was written.
+///
+/// All outputs of a composite get one rank. Trees with different keys can contain the same path, so
+/// their order must survive that. Values of other kinds are returned unchanged.
+pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
+    let Some(text) = OutputKind::File.matches(name).then(|| value.as_text()).flatten() else {
+        return value.clone();
+    };
+    let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
+    let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
+    numbers.extend((!inner.is_empty()).then(|| inner.to_owned()));
+    Value::text(&format!("{} {POSITION_PREFIX}{}", artifact.trim_end(), numbers.join(".")))
+}
+
+/// The position that [`nest`] has recorded. Among artifacts of one rank, the greater one wins.
+pub fn position(value: &Value) -> Vec<u32> {
+    let numbers = value.raw_json().split_once(POSITION_PREFIX).map_or("", |(_, numbers)| numbers);
+    numbers.trim_end_matches('"').split('.').filter_map(|number| number.parse().ok()).collect()
 }
 
 /// True for a valid artifact path: a plain relative path without control characters.
 pub fn is_artifact_path(path: &str) -> bool {
-    let is_plain = |component| matches!(component, Component::Normal(_));
-    !path.is_empty()
-        && !path.ends_with('/')
-        && !path.contains(char::is_control)
-        && Path::new(path).components().all(is_plain)
+    is_plain_path(Path::new(path)) && !path.contains(char::is_control)
 }
 
 /// One entry of `get` or `put`: the name of a file or directory, or a pattern of names. `*` stays
@@ -152,7 +281,7 @@ pub struct PathPattern {
 #[derive(Clone, Debug)]
 enum Matcher {
     Literal,
-    /// `DIR/**`. Every function gets objects by such a pattern, and globs are slow to build.
+    /// `DIR/**` or `**`.
     Directory,
     Glob(GlobSet),
 }
@@ -168,6 +297,7 @@ impl PathPattern {
         let text = normalize(text)?;
         let matcher = match text.strip_suffix("/**") {
             Some(dir) if !dir.contains(WILDCARDS) => Matcher::Directory,
+            _ if text == "**" => Matcher::Directory,
             _ if !text.contains(WILDCARDS) => Matcher::Literal,
             _ => {
                 let built = GlobSetBuilder::new().add(parse_glob(&text)?).build();
@@ -177,15 +307,27 @@ impl PathPattern {
         Ok(PathPattern { text, matcher })
     }
 
-    pub fn matches(&self, path: &str) -> bool {
+    pub fn matches(&self, path: impl AsRef<Path>) -> bool {
+        let (path, base) = (path.as_ref(), Path::new(self.base()));
         match &self.matcher {
             Matcher::Glob(glob) => glob.is_match(path),
-            Matcher::Directory => path.starts_with(self.text.trim_end_matches('*')),
-            Matcher::Literal => path.strip_prefix(&*self.text).is_some_and(|rest| {
-                // A directory matches all files in it.
-                rest.is_empty() || rest.starts_with('/')
-            }),
+            Matcher::Directory => path.starts_with(base) && path != base,
+            // A directory matches all files in it.
+            Matcher::Literal => path.starts_with(base),
         }
+    }
+
+    /// Whether everything below [`base`](Self::base) matches.
+    pub fn is_whole_directory(&self) -> bool {
+        !matches!(self.matcher, Matcher::Glob(_))
+    }
+
+    /// How many levels below [`base`](Self::base) a match can be.
+    pub fn max_depth(&self) -> usize {
+        if self.is_whole_directory() || self.text.contains("**") {
+            return usize::MAX;
+        }
+        1 + self.text[self.base().len()..].trim_start_matches('/').matches('/').count()
     }
 
     /// The whole path components before the first wildcard. Every match is at or below this path.

@@ -47,6 +47,8 @@ pub enum EnvelopeKind {
     PersistedStart = 15,
     /// The files that the commands of a run refer to, as they were when it ran.
     Sources = 16,
+    /// A node of a directory tree in the catalog.
+    TreeNode = 17,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

@@ -3,6 +3,7 @@
 pub mod artifact;
 pub mod code_identity;
 pub mod context;
+pub mod data;
 pub mod encoding;
 pub mod envelope;
 pub mod error;

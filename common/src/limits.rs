@@ -69,6 +69,12 @@ pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
 /// The blob cache of a worker, or of a coordinator with a shared store. Beyond it, the least
 /// recently used blobs are evicted, and fetched again on demand.
 pub const BLOB_CACHE_BYTES_MAX: u64 = 20_000_000_000;
+/// Files, links and empty directories in one directory value; a larger one is rejected.
+pub const TREE_ENTRIES_MAX: usize = 1 << 20;
+/// One path or link target in a directory value; this is Linux's limit.
+pub const TREE_PATH_BYTES_MAX: usize = 4_095;
+/// All paths, link targets and URLs of one directory value, which are held in memory together.
+pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
 

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::artifact::ArtifactFile;
+use crate::artifact::{self, Artifact};
 use crate::output::OutputKind;
 use crate::value::Value;
 
@@ -259,35 +259,26 @@ impl Scope {
         all
     }
 
-    /// Returns the artifacts of earlier steps by path. A file replaces a directory at the same path
-    /// with all its content, and vice versa.
-    pub fn files(&self) -> BTreeMap<Arc<str>, ArtifactFile> {
+    /// Returns the artifacts of earlier steps in order of precedence: where several contain a path,
+    /// the last one counts.
+    pub fn artifacts(&self) -> Vec<Artifact> {
         let mut all = BTreeMap::new();
         self.for_each_ranked(&mut |name, rank, value| {
-            if let Some(file) = ArtifactFile::from_output(name, value) {
-                all.insert(file.path.clone(), (rank, file));
+            if let Some(artifact) = Artifact::from_output(name, value) {
+                all.insert(name.clone(), ((rank, artifact::position(value)), artifact));
             }
         });
-        let ancestor_file = |path: &Arc<str>| {
-            let dirs = path.match_indices('/').map(|(end, _)| &path[..end]);
-            dirs.filter_map(|dir| all.get_key_value(dir)).next()
-        };
-        let replaced = all.iter().filter_map(|(path, (rank, _))| {
-            let (file, (other, _)) = ancestor_file(path)?;
-            Some(if other > rank { path.clone() } else { file.clone() })
-        });
-        let replaced: Vec<Arc<str>> = replaced.collect();
-        replaced.iter().for_each(|path| _ = all.remove(path));
-        all.into_iter().map(|(path, (_, file))| (path, file)).collect()
+        let mut all: Vec<_> = all.into_values().collect();
+        all.sort_by(|(a, _), (b, _)| a.cmp(b));
+        all.into_iter().map(|(_, artifact)| artifact).collect()
     }
 
-    /// Calls `visit` with the files whose paths start with `prefix`, the innermost first, until it
+    /// Calls `visit` with the artifacts whose paths start with `prefix`, the innermost first, until it
     /// returns false.
-    pub fn files_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(ArtifactFile) -> bool) {
+    pub fn artifacts_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(Artifact) -> bool) {
         let (prefix, mut current) = (OutputKind::File.key(prefix), Some(self));
-        let mut read = |name: &str, value: &Value| {
-            ArtifactFile::from_output(name, value).is_none_or(&mut *visit)
-        };
+        let mut read =
+            |name: &str, value: &Value| Artifact::from_output(name, value).is_none_or(&mut *visit);
         while let Some(scope) =
             current.filter(|scope| scope.overlay.for_each_with_prefix(&prefix, &mut read))
         {
@@ -328,21 +319,27 @@ mod tests {
     }
 
     #[test]
-    fn files_and_directories_at_one_path_replace_each_other() {
+    fn artifacts_are_ordered_by_rank() {
         let file = |path: &str| {
             let blob = crate::ids::Digest::of(path.as_bytes());
-            ArtifactFile { path: path.into(), blob, size: 1, is_executable: false, is_stored: true }
+            artifact::ArtifactFile {
+                path: path.into(),
+                blob,
+                size: 1,
+                is_executable: false,
+                is_stored: true,
+            }
         };
         let seen = |files: &[(&str, Rank)]| {
             let overlay = files.iter().fold(ValueView::default(), |view, (path, rank)| {
                 let output = file(path).to_output();
                 view.with(&output.key, *rank, output.value)
             });
-            let files = Scope { overlay, base: None }.files();
-            files.keys().map(|path| path.to_string()).collect::<Vec<_>>()
+            let files = Scope { overlay, base: None }.artifacts();
+            files.iter().map(|file| file.path().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]), ["a.c", "a/b"]);
-        assert_eq!(seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]), ["a"]);
+        assert_eq!(seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]), ["a", "a.c", "a/b"]);
+        assert_eq!(seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]), ["a/c/d", "a/b", "a"]);
     }
 
     #[test]

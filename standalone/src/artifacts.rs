@@ -1,7 +1,6 @@
 //! Artifacts of earlier steps in the working tree. They never replace a file that the user has
 //! edited, because the catalog has no copy of that.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::changes::running_at;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::hash;
-use dagmar_worker::stages::{select_artifacts, task_directory};
+use dagmar_worker::stages::task_directory;
 
 use crate::Project;
 
@@ -122,11 +121,14 @@ fn overwritten_by(
 ) -> Vec<(Arc<str>, PathBuf)> {
     let available =
         parameters.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-    let available: BTreeMap<_, _> = available.map(|file| (file.path.clone(), file)).collect();
     let directory = task_directory(task, project.root());
-    // An artifact that no step has stored is reported by the step itself.
-    let files =
-        select_artifacts(&task.catalog, &available, &|_| true).unwrap_or_default().into_iter();
+    let patterns: Vec<_> = task
+        .catalog
+        .get
+        .iter()
+        .filter_map(|it| dagmar_common::artifact::PathPattern::new(it).ok())
+        .collect();
+    let files = available.filter(|file| patterns.iter().any(|it| it.matches(&*file.path)));
     let files = files.filter(|file| !is_object(&file.path));
     files
         .filter_map(|file| Some((file.path.clone(), unsaved_path(project, &file, &directory)?)))

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
-use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::context::{Checkpoint, RunTransfer};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
@@ -20,6 +19,7 @@ use dagmar_runs::code_snapshots::SourceHistory;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::steps::for_each_step;
+use dagmar_storage::references::References;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
@@ -91,8 +91,7 @@ impl Transfer<'_> {
         let mut blobs: Vec<Digest> =
             plan.blobs().map(|(blob, ..)| blob).chain(parameters).collect();
         for (key, listing) in checkpoints(project, &store, archive, snapshot)? {
-            let files = ArtifactFile::decode_list(&store.content(listing)?)?;
-            blobs.extend(files.iter().map(|file| file.blob).chain([listing]));
+            References::new(&store, &mut |used| blobs.push(used.blob())).tree(listing)?;
             transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }
         self.cluster.upload_blobs(&store, blobs.into_iter())?;

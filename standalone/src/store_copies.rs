@@ -88,7 +88,9 @@ fn copy_files(
             files.into_iter().try_for_each(|(path, file)| {
                 let path = dir.join(&*path);
                 create_private_dir(path.parent().unwrap_or(&dir))?;
-                store.copy(file.blob, &path)
+                let to =
+                    fs::File::create(&path).map_err(|it| Error::storage("write", &path, &it))?;
+                dagmar_storage::tree::ContentReader::new(&store).copy(&file.content(), &to, &path)
             })
         }
         Destination::Bucket(bucket) => {

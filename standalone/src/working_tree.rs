@@ -16,10 +16,10 @@ use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
+use dagmar_storage::tree::{Entry, Existing, Tree, Unpacker};
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
-use dagmar_worker::stages::copy_into;
 
 use crate::{
     StandaloneBackend, artifacts, cache_forecast, embedded, input_fingerprints, sent_marker,
@@ -92,7 +92,10 @@ impl WorkingTree for StandaloneBackend {
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        files.iter().try_for_each(|(file, directory)| copy_into(&store, file, directory))
+        files.iter().try_for_each(|(file, directory)| {
+            Unpacker::new(&store, Existing::ReplaceFiles)
+                .unpack(&Tree::new(vec![Entry::file(&*file.path, file.content())])?, directory)
+        })
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use dagmar_storage::regular_file::{self, FLAGS, checked};
@@ -22,6 +23,13 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 /// Replaces the content of a file that exists.
 pub fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     open_with(path, OFlags::WRONLY | OFlags::TRUNC)?.write_all(content)
+}
+
+/// Whether an open file is in a directory, whatever path led to it.
+pub fn is_inside(file: &File, directory: &Path) -> bool {
+    let location = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    location
+        .is_ok_and(|it| directory.canonicalize().is_ok_and(|directory| it.starts_with(directory)))
 }
 
 fn open_with(path: &Path, access: OFlags) -> io::Result<File> {

@@ -370,6 +370,8 @@ fn type_to_wire(kind: ParameterKind) -> wire::ParameterKind {
         ParameterKind::Text => wire::ParameterKind::String,
         ParameterKind::List => wire::ParameterKind::List,
         ParameterKind::Object => wire::ParameterKind::Object,
+        ParameterKind::File => wire::ParameterKind::File,
+        ParameterKind::Dir => wire::ParameterKind::Dir,
     }
 }
 
@@ -382,6 +384,8 @@ fn type_from_wire(kind: i32) -> Result<ParameterKind, DecodeError> {
         Ok(wire::ParameterKind::String) => Ok(ParameterKind::Text),
         Ok(wire::ParameterKind::List) => Ok(ParameterKind::List),
         Ok(wire::ParameterKind::Object) => Ok(ParameterKind::Object),
+        Ok(wire::ParameterKind::File) => Ok(ParameterKind::File),
+        Ok(wire::ParameterKind::Dir) => Ok(ParameterKind::Dir),
         Ok(wire::ParameterKind::Unspecified) | Err(_) => {
             Err(malformed("a parameter has an unknown kind"))
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Graph;
+use crate::data::DataRef;
 use crate::value::Value;
 
 /// A declared parameter of a pipeline.
@@ -25,6 +26,10 @@ pub enum ParameterKind {
     Text,
     List,
     Object,
+    /// A [`DataRef::File`], which a step gets as a path.
+    File,
+    /// A [`DataRef::Dir`], which a step gets as a path.
+    Dir,
 }
 
 impl ParameterKind {
@@ -36,7 +41,11 @@ impl ParameterKind {
             Some(b't' | b'f') => ParameterKind::Boolean,
             Some(b'"') => ParameterKind::Text,
             Some(b'[') => ParameterKind::List,
-            Some(b'{') => ParameterKind::Object,
+            Some(b'{') => match DataRef::from_value(value) {
+                Some(DataRef::File { .. }) => ParameterKind::File,
+                Some(DataRef::Dir { .. }) => ParameterKind::Dir,
+                _ => ParameterKind::Object,
+            },
             Some(_) if json.contains(['.', 'e', 'E']) => ParameterKind::Number,
             Some(_) => ParameterKind::Integer,
         }
@@ -52,7 +61,14 @@ impl ParameterKind {
             ParameterKind::Text => "text",
             ParameterKind::List => "list",
             ParameterKind::Object => "object",
+            ParameterKind::File => "file",
+            ParameterKind::Dir => "dir",
         }
+    }
+
+    /// Whether values of this type refer to data in the catalog.
+    pub fn is_data(self) -> bool {
+        matches!(self, ParameterKind::File | ParameterKind::Dir)
     }
 
     pub fn accepts(self, value: &Value) -> bool {

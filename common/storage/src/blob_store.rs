@@ -1,22 +1,31 @@
 //! The local blob store: one file for each blob, named by the SHA-256 of its content.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use rustix::fs::{AtFlags, CWD, linkat};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use crate::files;
+use crate::tree::BlobSink;
+use crate::{BlobSource, files};
 
 /// Directories with this prefix hold the uncommitted blobs of a [`BlobWriter`].
 const STAGING_PREFIX: &str = "new-";
 const READ_BYTES: usize = 64 << 10;
+/// A cache records the use of a blob at most this often.
+const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
+/// Beyond this number of verified blobs, all are verified again.
+const VERIFIED_MAX: usize = 200_000;
 /// Blobs that no run references are garbage-collected at this age.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(8 * 24 * 3600);
 
@@ -37,6 +46,40 @@ struct CacheLimit {
 pub struct BlobStore {
     root: PathBuf,
     cache: Option<CacheLimit>,
+    /// The blobs that this process has written or hashed. They are not hashed again while their
+    /// files are unchanged.
+    verified: Mutex<HashMap<Digest, Stamp>>,
+}
+
+/// The metadata that a write to a file changes.
+///
+/// A blob gets its modification time from the precise clock, and a write sets it from the kernel's
+/// coarse one. So even a write in the same tick changes the stamp.
+#[derive(Clone, Copy, Debug)]
+struct Stamp {
+    inode: u64,
+    size: u64,
+    modified: (i64, i64),
+    changed: (i64, i64),
+    links: u64,
+}
+
+impl Stamp {
+    fn of(metadata: &fs::Metadata) -> Stamp {
+        Stamp {
+            inode: metadata.ino(),
+            size: metadata.len(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+            links: metadata.nlink(),
+        }
+    }
+
+    /// Adding or removing a hard link changes `ctime`, too.
+    fn has_same_content(&self, other: &Stamp) -> bool {
+        (self.inode, self.size, self.modified) == (other.inode, other.size, other.modified)
+            && (self.changed == other.changed || self.links != other.links)
+    }
 }
 
 impl BlobStore {
@@ -55,7 +98,7 @@ impl BlobStore {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(BlobStore { root: root.to_owned(), cache: None })
+        Ok(BlobStore { root: root.to_owned(), cache: None, verified: Mutex::default() })
     }
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
@@ -90,8 +133,24 @@ impl BlobStore {
 
     /// Restarts the retention period of a blob. Returns false if the blob does not exist.
     pub fn renew(&self, blob: Digest) -> bool {
-        let file = File::open(self.path(blob));
-        file.and_then(|file| file.set_modified(SystemTime::now())).is_ok()
+        let Ok(file) = File::open(self.path(blob)) else { return false };
+        let was_verified = file.metadata().is_ok_and(|metadata| self.is_verified(blob, &metadata));
+        let is_renewed = file.set_modified(SystemTime::now()).is_ok();
+        if was_verified && let Ok(metadata) = file.metadata() {
+            self.mark_verified(blob, &metadata);
+        }
+        is_renewed
+    }
+
+    /// Whether blobs can be fetched again from another store.
+    pub fn is_cache(&self) -> bool {
+        self.cache.is_some()
+    }
+
+    pub fn list(&self) -> Result<Vec<Digest>, Error> {
+        let entries =
+            fs::read_dir(&self.root).map_err(|it| Error::storage("read", &self.root, &it))?;
+        Ok(entries.flatten().filter_map(|it| Digest::from_hex(it.file_name().to_str()?)).collect())
     }
 
     /// When a blob was last stored or renewed; None if it does not exist.
@@ -117,16 +176,40 @@ impl BlobStore {
         blobs.iter().try_for_each(|blob| files::remove_if_exists(&self.path(*blob)))
     }
 
-    /// Verifies a blob and opens it. A corrupt blob is removed, so that it can be stored again.
+    /// Opens a blob, and verifies it unless its file is known to be intact. A corrupt blob is
+    /// removed, so that it can be stored again.
     pub fn read(&self, blob: Digest) -> Result<File, Error> {
         let to_error = |error: io::Error| self.read_error(blob, &error);
         let mut file = File::open(self.path(blob)).map_err(to_error)?;
-        if hash(&file).map_err(to_error)? != blob {
-            return Err(self.damaged(blob));
+        let metadata = file.metadata().map_err(to_error)?;
+        if !self.is_verified(blob, &metadata) {
+            if hash(&file).map_err(to_error)? != blob {
+                return Err(self.damaged(blob));
+            }
+            file.rewind().map_err(to_error)?;
         }
-        file.rewind().map_err(to_error)?;
-        self.touch(blob);
+        self.mark_verified(blob, &metadata);
+        let age = metadata.modified().ok().and_then(|modified| modified.elapsed().ok());
+        if age.is_some_and(|age| age > TOUCH_INTERVAL) {
+            self.touch(blob);
+        }
         Ok(file)
+    }
+
+    fn verified(&self) -> MutexGuard<'_, HashMap<Digest, Stamp>> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_verified(&self, blob: Digest, metadata: &fs::Metadata) -> bool {
+        self.verified().get(&blob).is_some_and(|stamp| stamp.has_same_content(&Stamp::of(metadata)))
+    }
+
+    fn mark_verified(&self, blob: Digest, metadata: &fs::Metadata) {
+        let mut verified = self.verified();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.insert(blob, Stamp::of(metadata));
     }
 
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
@@ -161,18 +244,6 @@ impl BlobStore {
         }
     }
 
-    /// Copies a blob to a file and verifies it. A corrupt blob is removed, so that it can be stored
-    /// again.
-    pub fn copy(&self, blob: Digest, to: &Path) -> Result<(), Error> {
-        let from = self.path(blob);
-        let source = File::open(&from).map_err(|error| self.read_error(blob, &error))?;
-        let mut target = File::create(to).map_err(|e| Error::storage("write", to, &e))?;
-        let actual = hash_into(source, &mut target);
-        let actual = actual.map_err(|error| Error::storage("write", to, &error))?;
-        self.touch(blob);
-        if actual == blob { Ok(()) } else { Err(self.damaged(blob)) }
-    }
-
     fn read_error(&self, blob: Digest, error: &io::Error) -> Error {
         match error.kind() {
             ErrorKind::NotFound => Error::new(Code::NotFound, format!("blob {blob} not found"))
@@ -195,11 +266,8 @@ impl BlobStore {
 
     /// Marks a blob as recently used, which delays its eviction from a cache.
     pub fn touch(&self, blob: Digest) {
-        if self.cache.is_some()
-            && let Ok(file) = File::open(self.path(blob))
-        {
-            // At worst, the blob is evicted early and downloaded again.
-            let _ = file.set_modified(SystemTime::now());
+        if self.is_cache() {
+            self.renew(blob);
         }
     }
 
@@ -257,6 +325,12 @@ impl BlobStore {
         let (used, unused): (Vec<_>, Vec<_>) = blobs.iter().copied().partition(is_used);
         self.remove(&unused)?;
         Ok(used.is_empty())
+    }
+}
+
+impl BlobSource for BlobStore {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.read(blob)
     }
 }
 
@@ -349,22 +423,38 @@ impl BlobWriter<'_> {
         Ok((blob, size))
     }
 
-    /// The complete blobs.
-    pub fn blobs(&self) -> impl Iterator<Item = Digest> + use<'_> {
-        self.complete.iter().copied()
+    /// Adds a file that nothing will write to again, and whose directory is about to be removed.
+    /// It is linked instead of copied where possible. Unlike a rename, that leaves the file for a
+    /// second try after a crash.
+    pub fn adopt_file(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
+        let path = self.directory.path().join("adopted");
+        let to_error = |error| Error::storage("move into the catalog", from, &error);
+        let metadata = source.metadata().map_err(to_error)?;
+        // Another name of the file may belong to a user, or to a shared input.
+        let by_descriptor = format!("/proc/self/fd/{}", source.as_raw_fd());
+        if metadata.nlink() != 1
+            || linkat(CWD, by_descriptor, CWD, &path, AtFlags::SYMLINK_FOLLOW).is_err()
+        {
+            return self.add_open_file(source, from);
+        }
+        let blob = hash(&source).map_err(to_error)?;
+        // The step may have run as another user, with any permissions.
+        let owner = rustix::process::geteuid().as_raw();
+        let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
+        fchown(&source, Some(owner), None)
+            .and_then(|()| source.set_permissions(mode))
+            .map_err(to_error)?;
+        fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
+        self.complete.insert(blob);
+        Ok((blob, metadata.len()))
     }
 
     /// Commits so that the blobs survive a power failure.
     pub fn commit_durably(self) -> Result<(), Error> {
-        self.staged_paths().iter().try_for_each(|path| files::sync(path))?;
+        files::sync_all(&self.staged_paths())?;
         let store = self.store;
         self.commit()?;
         files::sync(&store.root)
-    }
-
-    /// The files of the complete blobs, for callers that sync them before the commit.
-    pub fn staged_paths(&self) -> Vec<PathBuf> {
-        self.complete.iter().map(|blob| self.staged_path(*blob)).collect()
     }
 
     /// Moves all blobs into the store.
@@ -375,12 +465,51 @@ impl BlobWriter<'_> {
         let mut bytes = 0;
         for blob in &self.complete {
             let (staged, path) = (self.staged_path(*blob), self.store.path(*blob));
-            bytes += fs::metadata(&staged).map_or(0, |metadata| metadata.len());
-            let moved = fs::rename(staged, &path);
-            moved.map_err(|error| Error::storage("write", &path, &error))?;
+            let moved = File::open(&staged).and_then(|file| {
+                file.set_modified(SystemTime::now())?;
+                fs::rename(staged, &path)?;
+                file.metadata()
+            });
+            let metadata = moved.map_err(|error| Error::storage("write", &path, &error))?;
+            self.store.mark_verified(*blob, &metadata);
+            bytes += metadata.len();
         }
         self.store.record_growth(bytes);
         Ok(())
+    }
+
+    /// The complete blobs.
+    pub fn blobs(&self) -> impl Iterator<Item = Digest> + use<'_> {
+        self.complete.iter().copied()
+    }
+
+    /// The files of the complete blobs, for callers that sync them before the commit.
+    pub fn staged_paths(&self) -> Vec<PathBuf> {
+        self.complete.iter().map(|blob| self.staged_path(*blob)).collect()
+    }
+}
+
+impl BlobSink for BlobWriter<'_> {
+    /// A corrupt blob counts as missing, so storing it again repairs it.
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let has = |blob: Digest| {
+            self.complete.contains(&blob) || self.store.read(blob).is_ok() && self.store.renew(blob)
+        };
+        Ok(blobs.iter().copied().filter(|blob| !has(*blob)).collect())
+    }
+
+    fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        if self.missing(&[blob])?.is_empty() {
+            return Ok(());
+        }
+        let path = self.staged_path(blob);
+        fs::write(&path, bytes).map_err(|error| Error::storage("write", &path, &error))?;
+        self.complete.insert(blob);
+        Ok(())
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        self.add_open_file(file, path)
     }
 }
 
@@ -435,10 +564,10 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_verified_in_both_directions() {
+    fn a_copied_file_is_verified_again_after_a_write() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(&dir.path().join("store")).unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+        let from = dir.path().join("from");
         fs::write(&from, "text").unwrap();
         let mut writer = store.writer().unwrap();
         // Opening the store again must not remove the files of a live writer.
@@ -446,11 +575,10 @@ mod tests {
         let (blob, size) = writer.add_file(&from).unwrap();
         assert_eq!((blob, size), (Digest::of(b"text"), 4));
         writer.commit_durably().unwrap();
-        store.copy(blob, &to).unwrap();
-        assert_eq!(fs::read_to_string(&to).unwrap(), "text");
+        assert_eq!(content(&store, blob), Ok("text".to_owned()));
         fs::write(store.path(blob), "texT").unwrap();
-        assert_eq!(store.copy(blob, &to).unwrap_err().code, Code::Damaged);
-        assert_eq!(store.copy(blob, &to).unwrap_err().code, Code::NotFound);
+        assert_eq!(store.read(blob).unwrap_err().code, Code::Damaged);
+        assert_eq!(store.read(blob).unwrap_err().code, Code::NotFound);
         // Left by a dead process.
         fs::create_dir(store.root().join("new-1-0")).unwrap();
         BlobStore::open(store.root()).unwrap();

@@ -22,6 +22,7 @@ use dagmar_common::record::display;
 
 use crate::blob_store::{BlobStore, hash, hash_into};
 use crate::files;
+use crate::tree::stays_inside;
 
 const VERSION: u16 = 1;
 const FILE: u8 = 0;
@@ -174,19 +175,6 @@ impl ManifestEntry {
     }
 }
 
-/// Whether a link points inside its project. `..` is allowed only at the start, because after a
-/// name its meaning depends on whether that name is a link.
-pub fn stays_inside(link: &Path, target: &Path) -> bool {
-    let depth = link.components().count().saturating_sub(1);
-    let mut components =
-        target.components().filter(|component| *component != Component::CurDir).peekable();
-    let mut up = 0;
-    while components.next_if_eq(&Component::ParentDir).is_some() {
-        up += 1;
-    }
-    up <= depth && components.all(|component| matches!(component, Component::Normal(_)))
-}
-
 /// Rejects a project that is too large to copy for each step, and lists its largest files.
 pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Error> {
     let mut files: Vec<(&Path, u64)> = files.collect();
@@ -246,9 +234,9 @@ fn parse_path(rest: &mut &[u8]) -> Option<PathBuf> {
     Some(path)
 }
 
-/// Marks a file in a workspace as an artifact of an earlier step.
-pub fn mark_as_input(file: &File) -> io::Result<()> {
-    set_mtime(file, ARTIFACT_MTIME)
+/// The modification time that marks a file in a workspace as an artifact of an earlier step.
+pub fn artifact_mtime() -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(ARTIFACT_MTIME)
 }
 
 fn set_mtime(file: &File, time: u64) -> io::Result<()> {

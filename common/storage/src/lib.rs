@@ -1,23 +1,27 @@
-//! File storage: content-addressed blobs, object stores, code manifests, log segments, and atomic
+//! File storage: content-addressed blobs, object stores, trees, log segments, and atomic
 //! file writes.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod blob_source;
 mod blob_store;
+pub mod bucket;
 mod code_manifest;
 pub mod files;
 mod gitignore;
 mod inputs;
 pub mod log_segments;
 pub mod prerelease;
+pub mod references;
 pub mod regular_file;
 mod result_cache;
 mod shared_store;
+pub mod tree;
 
+pub use blob_source::{BlobSource, Download};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
 pub use code_manifest::{
-    CodeManifest, ManifestContent, ManifestEntry, check_size, is_unmodified_input, mark_as_input,
-    stays_inside,
+    CodeManifest, ManifestContent, ManifestEntry, artifact_mtime, check_size, is_unmodified_input,
 };
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{

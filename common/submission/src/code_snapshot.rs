@@ -16,9 +16,10 @@ use dagmar_api::{Notices, RunService};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{self, Function, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
+use dagmar_storage::tree::stays_inside;
 use dagmar_storage::{
     BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, files, hash,
-    is_ignored_dir, stays_inside,
+    is_ignored_dir,
 };
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 use walkdir::WalkDir;

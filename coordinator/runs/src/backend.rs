@@ -9,10 +9,10 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
-use dagmar_storage::CodeManifest;
+use dagmar_storage::{BlobSource, CodeManifest};
 
 use crate::archive::Archive;
-use crate::{BlobSource, Retention, RunHistory, WorkingTree};
+use crate::{Retention, RunHistory, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
 pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {

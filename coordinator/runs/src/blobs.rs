@@ -1,35 +1,18 @@
 //! The blobs that a run references: artifacts, code snapshots, checkpoints and large values.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunLogEntries};
-use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
-use dagmar_storage::{BlobStore, CodeManifest, InputFingerprints};
+use dagmar_storage::references::{BlobUse, References};
+use dagmar_storage::{BlobSource, BlobStore, CodeManifest, InputFingerprints};
 
 use crate::code_snapshots;
-
-/// Read access to the blobs of a backend.
-pub trait BlobSource {
-    /// Opens a blob after verifying its content.
-    fn open_blob(&self, blob: Digest) -> Result<File, Error>;
-
-    /// The sizes of those of the blobs that exist.
-    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error>;
-
-    fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
-        let mut content = Vec::new();
-        let read = self.open_blob(blob)?.read_to_end(&mut content);
-        read.map(|_| content).map_err(|error| Error::storage("read", &display_name(blob), &error))
-    }
-}
 
 /// Copies the blobs that `into` does not have.
 pub(crate) fn copy_missing(
@@ -78,14 +61,8 @@ pub fn visit_checkpoint(
     store: &dyn BlobSource,
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Error> {
-    visit(listing);
-    match store.read_blob(listing) {
-        Ok(text) => ArtifactFile::decode_list(&text)?.iter().for_each(|file| visit(file.blob)),
-        // Without its listing, the step starts from scratch.
-        Err(error) if error.code == Code::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    Ok(())
+    References::new(store, &mut |used: BlobUse| used.candidates().for_each(&mut *visit))
+        .tree(listing)
 }
 
 /// Visits the manifest of a code snapshot, and its files.
@@ -141,6 +118,7 @@ fn visit_values(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
 
 #[cfg(test)]
 mod tests {
+    use dagmar_common::artifact::ArtifactFile;
     use dagmar_common::record::NodeStatus;
     use dagmar_storage::{ManifestContent, ManifestEntry};
 

@@ -11,11 +11,11 @@ use dagmar_common::record::RunRecord;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_storage::InputFingerprints;
+use dagmar_storage::{BlobSource, InputFingerprints};
 
 use crate::RunBackend;
 use crate::archive::Archive;
-use crate::blobs::{self, BlobSource};
+use crate::blobs;
 use crate::retry::plan::missing_blobs;
 use crate::steps::for_each_step;
 

@@ -10,11 +10,12 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::{ComparedRun, Difference, PARAMETER_PREFIX};
 use dagmar_common::record::{NodeRecord, RunRecord};
 use dagmar_storage::{
-    CodeManifest, InputChange, InputComparison, InputContext, InputFingerprints, writes_file,
+    BlobSource, CodeManifest, InputChange, InputComparison, InputContext, InputFingerprints,
+    writes_file,
 };
 
 use crate::archive::Archive;
-use crate::{BlobSource, RunBackend, RunHistory, blobs};
+use crate::{RunBackend, RunHistory, blobs};
 
 /// Larger blobs are compared by hash only, so that they are never read into memory.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
@@ -140,8 +141,8 @@ impl<'a> InputFiles<'a> {
     }
 
     fn text(&self, blob: Digest) -> Option<String> {
-        self.blobs.blob_sizes(&[blob]).ok()?.pop().filter(|(_, size)| *size <= TEXT_BYTES_MAX)?;
-        dagmar_storage::decode_text(self.blobs.read_blob(blob).ok()?)
+        let file = self.blobs.open_blob(blob).ok()?;
+        dagmar_storage::decode_text(dagmar_storage::regular_file::read(file, TEXT_BYTES_MAX).ok()?)
     }
 
     /// Names the first line that differs, if both versions of the file are stored.

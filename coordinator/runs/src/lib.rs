@@ -36,7 +36,6 @@ mod working_tree;
 
 pub use archived_runs::ArchivedRuns;
 pub use backend::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch};
-pub use blobs::BlobSource;
 pub use history::{RunHistory, deletion_hint};
 pub use retention::{Retention, RunFootprint};
 pub use service::Runs;

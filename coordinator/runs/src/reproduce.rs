@@ -8,12 +8,12 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, check_run_id};
 use dagmar_common::record::Submission;
 use dagmar_storage::{
-    InputComparison, InputContext, InputFingerprints, MODIFIED_DURING_RUN, PACKAGE_PREFIX,
-    PYTHON_PREFIX, UpstreamArtifacts,
+    BlobSource, InputComparison, InputContext, InputFingerprints, MODIFIED_DURING_RUN,
+    PACKAGE_PREFIX, PYTHON_PREFIX, UpstreamArtifacts,
 };
 
 use crate::archive::Archive;
-use crate::blobs::{self, BlobSource};
+use crate::blobs;
 use crate::retry::not_ended_error;
 use crate::{RunBackend, RunLaunch, WorkingTree, code_snapshots, images};
 

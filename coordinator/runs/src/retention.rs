@@ -1,5 +1,6 @@
 //! What removal and garbage collection need from a backend.
 
+use dagmar_storage::BlobSource;
 use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
 
@@ -9,11 +10,14 @@ use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 
+use crate::blobs;
 use crate::steps::for_each_step;
-use crate::{BlobSource, blobs};
 
 /// The data that a backend keeps about runs besides their archives, and how it is deleted.
 pub trait Retention {
+    /// The sizes of those of the blobs that exist.
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error>;
+
     /// Brings the archives up to date. Called first by every removal and collection.
     fn prepare_deletion(&self) -> Result<(), Error>;
 

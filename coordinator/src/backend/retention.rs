@@ -1,5 +1,6 @@
 //! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
 
+use dagmar_storage::BlobSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,7 +15,7 @@ use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::{add_footprint, not_ended_error};
-use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, gc};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, gc};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
@@ -27,13 +28,13 @@ impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.blobs.open_file(blob)
     }
-
-    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        self.blobs.sizes(blobs)
-    }
 }
 
 impl Retention for ClusterBackend {
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
+        self.blobs.sizes(blobs)
+    }
+
     fn prepare_deletion(&self) -> Result<(), Error> {
         self.history().map(drop)
     }

@@ -26,7 +26,7 @@ use dagmar_proto::convert::{
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
 use dagmar_storage::{
-    BLOB_RETENTION, BlobStore, ResultCache, SharedStore, files, is_valid_entry_name,
+    BLOB_RETENTION, BlobSource, BlobStore, ResultCache, SharedStore, files, is_valid_entry_name,
 };
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
@@ -222,6 +222,24 @@ impl ClusterBlobs {
             Ok(blobs.into_iter().filter(|blob| !store.renew(*blob)).collect::<Vec<Digest>>())
         };
         blocking(&self.store, missing).await
+    }
+}
+
+/// Call it outside the async runtime.
+impl BlobSource for ClusterBlobs {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.open_file(blob)
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        let Some(shared) = &self.shared else { return Ok(()) };
+        let missing: Vec<Digest> =
+            blobs.iter().copied().filter(|it| !self.store.contains(*it)).collect();
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            self.runtime.block_on(shared.store.fetch(&self.store, &missing))
+        }
     }
 }
 

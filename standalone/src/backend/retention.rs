@@ -11,8 +11,8 @@ use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, index};
-use dagmar_storage::{BLOB_RETENTION, BlobStore, ResultCache};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, index};
+use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
 
 use super::{StandaloneBackend, not_found};
 use crate::archiving;
@@ -41,13 +41,13 @@ impl BlobSource for StandaloneBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.catalog()?.read(blob)
     }
-
-    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        Ok(self.existing_catalog()?.map(|store| store.sizes(blobs)).unwrap_or_default())
-    }
 }
 
 impl Retention for StandaloneBackend {
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
+        Ok(self.existing_catalog()?.map(|store| store.sizes(blobs)).unwrap_or_default())
+    }
+
     fn prepare_deletion(&self) -> Result<(), Error> {
         // A run that has just ended is listed as live until its process has archived it.
         for (run, presence) in live_directory::list(&self.project)? {

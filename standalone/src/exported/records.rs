@@ -168,7 +168,9 @@ impl StepRecords {
         store.download(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };
-            store.cache.copy(log, &segment_path(directory, number))?;
+            let path = segment_path(directory, number);
+            let copied = fs::copy(store.cache.locate(log)?, &path);
+            copied.map_err(|error| Error::storage("write", &path, &error))?;
             let locations = step.node.attempts.iter_mut().filter_map(|it| it.log.as_mut());
             locations.for_each(|location| location.segment = number);
         }

@@ -7,10 +7,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::artifact::{PathPattern, is_object};
+use dagmar_common::data::{self, display_path};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
+use dagmar_common::value::Value;
+use dagmar_storage::tree::Tree;
 use dagmar_storage::{InputContext, InputReferences, VARIABLE_PREFIX, depends_on, hash};
 
 use crate::untrusted_files;
@@ -25,6 +27,7 @@ const FILES_MAX: usize = 10_000;
 /// holds its inputs from the host: variables, secrets and packages.
 pub fn cache_key(
     start: &StartTrial,
+    inputs: &[Tree],
     base: &Path,
     host_hashes: BTreeMap<String, Option<Digest>>,
 ) -> io::Result<CacheKey> {
@@ -47,21 +50,21 @@ pub fn cache_key(
         add(format!("variable {name}"), value);
     }
     for (name, value) in start.scope.flatten() {
-        add(format!("parameter {name}"), value.raw_json());
+        // Data counts by its content, wherever it is stored.
+        let by_content =
+            |data: &data::DataRef| Some(Value::text(&format!("{:?} {}", data.name(), data.hash())));
+        add(format!("parameter {name}"), data::replace_references(&value, by_content).raw_json());
     }
-    let get_patterns: Vec<_> =
-        catalog.input_patterns().filter_map(|text| PathPattern::new(text).ok()).collect();
-    for (path, file) in start.scope.files() {
-        if get_patterns.iter().any(|pattern| pattern.matches(&path)) {
-            add(format!("input {path}"), &file.blob.to_string());
-        }
+    for (path, file) in inputs.iter().flat_map(Tree::files) {
+        add(format!("input {}", display_path(path)), &file.hash.to_string());
     }
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
     let context = InputContext::new("", &values);
     let mut references = InputReferences::of_task(&start.task, &context);
+    let parts_max = cache_key.len() + FILES_MAX;
     let working_dir = environment.working_dir.as_deref().unwrap_or_default();
     references.visit_files((base, working_dir), &context, &mut |path, name| {
-        if cache_key.len() >= FILES_MAX {
+        if cache_key.len() >= parts_max {
             return Err(io::Error::other(format!("the step reads more than {FILES_MAX} files")));
         }
         let file = untrusted_files::open(path)?;
@@ -82,6 +85,7 @@ pub fn cache_key(
 /// Adds to a cache key the artifacts of earlier steps that are not on disk yet.
 pub fn with_upstream_files(
     mut cache_key: CacheKey,
+    upstream: &Tree,
     start: &StartTrial,
     base: &Path,
 ) -> io::Result<CacheKey> {
@@ -91,11 +95,10 @@ pub fn with_upstream_files(
     let working_dir = start.task.environment.working_dir.as_deref().unwrap_or_default();
     // Scripts name files, too.
     references.visit_files((base, working_dir), &context, &mut |_, _| Ok(()))?;
-    for (path, file) in start.scope.files() {
-        let will_be_restored = file.is_stored && !is_object(&path);
-        if let Some(name) = references.would_visit(working_dir, &path).filter(|_| will_be_restored)
-        {
-            add_file(&mut cache_key, &name, file.blob, file.is_executable);
+    for (path, file) in upstream.files().filter(|(_, file)| file.is_available()) {
+        if let Some(name) = references.would_visit(working_dir, &display_path(path)) {
+            add_file(&mut cache_key, &name, file.hash, file.is_executable);
+            add_file(&mut cache_key, &name, file.hash, file.is_executable);
         }
     }
     Ok(cache_key)
@@ -146,7 +149,8 @@ mod tests {
             fs::write(root.join(name), name).unwrap();
         }
         let files = |script: &str| {
-            let cache_key = cache_key(&testing::start(1, script), root, BTreeMap::new()).unwrap();
+            let cache_key =
+                cache_key(&testing::start(1, script), &[], root, BTreeMap::new()).unwrap();
             let names = cache_key.keys().filter_map(|name| name.strip_prefix("file "));
             names.map(str::to_owned).collect::<Vec<_>>()
         };

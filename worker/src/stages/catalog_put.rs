@@ -1,123 +1,306 @@
-//! Catalog `put`: finds the files that match a task's patterns and copies them into the store.
+//! Catalog `put`: stores the files that match a task's patterns.
 
-use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use dagmar_common::artifact::{
-    ArtifactFile, PUT_LINKS_DIR, PathPattern, is_artifact_path, is_object,
-};
+use dagmar_common::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
+use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
-use dagmar_storage::files::walk_error;
-use dagmar_storage::{BlobStore, BlobWriter, CodeManifest, hash, stays_inside};
-use walkdir::WalkDir;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::OutputValue;
+use dagmar_storage::tree::{
+    self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree,
+    TreeWriter,
+};
+use dagmar_storage::{BlobStore, BlobWriter, CodeManifest, files, hash};
+use dagmar_supervisor::masks::Masks;
 
 use super::EndedTrial;
-use super::catalog_get::escapes_directory;
-use crate::{run_as, untrusted_files};
+use super::catalog_get::parse_pattern;
+use super::matches::{Match, Matches};
+use crate::task::secrets::mask_path;
+use crate::untrusted_files;
 
-/// Directories of Dagmar and git, which wildcards never match.
-const EXCLUDED: [&str; 2] = [".dagmar", ".git"];
-/// An outcome cannot hold more names, so the search stops here.
-const FILES_MAX: usize = 10_000;
 /// A larger notebook cannot be masked in memory, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
+/// A smaller tree is not worth remembering for the next one.
+const REMEMBERED_BYTES_MIN: u64 = 64 << 10;
 
-/// The step whose files are collected.
+/// The step whose files are stored.
+#[derive(Clone, Copy)]
 pub struct PutSource<'a> {
     pub directory: &'a Path,
-    pub objects: &'a Path,
+    /// A failed step stores whatever it wrote, so a missing file is not a second error.
     pub has_succeeded: bool,
     /// The copy of a project in which the step ran, if it had one of its own.
     pub project: Option<(&'a Path, &'a CodeManifest)>,
+    /// The workspace, if the step has ended in one. Its files can be moved into the store.
+    pub disposable: Option<&'a Path>,
+    /// Hard links to files that the step's code has put, and may have deleted since.
+    pub preserved: Option<&'a Path>,
+    pub masks: Option<&'a Masks>,
 }
 
-/// Copies the files into the store.
-pub fn store_files(
-    store: &BlobStore,
-    catalog: &Catalog,
-    step: &PutSource<'_>,
-) -> Result<Vec<ArtifactFile>, Error> {
-    let mut writer = store.writer()?;
-    let files = add_files(&mut writer, catalog, step)?;
-    writer.commit_durably().map(|()| files)
-}
-
-/// Adds the files to `writer`. A failed task stores whatever it wrote, so a missing file is not a
-/// second error.
-pub fn add_files(
-    writer: &mut BlobWriter<'_>,
-    catalog: &Catalog,
-    step: &PutSource<'_>,
-) -> Result<Vec<ArtifactFile>, Error> {
-    let PutSource { directory, objects, has_succeeded, project } = *step;
-    let is_required = has_succeeded && !catalog.is_optional;
-    let mut selected = BTreeMap::new();
-    for text in &catalog.put {
-        let mut is_required = is_required;
-        let directory = if is_object(text) {
-            let created = fs::create_dir_all(objects);
-            created.map_err(|error| Error::storage("make", objects, &error))?;
-            objects
-        } else {
-            directory
-        };
-        let links = objects.join(PUT_LINKS_DIR);
-        if run_as::impersonate(|| links.exists()) {
-            let mut removed = run_as::impersonate(|| find(text, &links, false))?;
-            run_as::impersonate(|| removed.retain(|path, _| !directory.join(path).exists()));
-            is_required &= removed.is_empty();
-            selected.extend(removed);
+impl<'a> PutSource<'a> {
+    /// A directory that is still in use.
+    pub fn live(directory: &'a Path) -> Self {
+        PutSource {
+            directory,
+            has_succeeded: false,
+            project: None,
+            disposable: None,
+            preserved: None,
+            masks: None,
         }
-        let mut matched = run_as::impersonate(|| find(text, directory, is_required))?;
-        if let Some((root, manifest)) = project {
-            // Skip unchanged project files in a directory: they may be older than what others
-            // write.
-            let is_unchanged = |location: &PathBuf| {
-                location
-                    .strip_prefix(root)
-                    .is_ok_and(|path| manifest.is_unmodified_copy(path, location))
+    }
+
+    /// Whether a file is an unchanged one of the project. These may be older than what other steps
+    /// write, so only a pattern that names one stores it.
+    fn is_project_file(&self, location: &Path) -> bool {
+        self.project.is_some_and(|(root, manifest)| {
+            location
+                .strip_prefix(root)
+                .is_ok_and(|path| manifest.is_unmodified_copy(path, location))
+        })
+    }
+}
+
+/// Stages the outputs of one step in the store.
+pub struct OutputWriter<'a> {
+    store: &'a BlobStore,
+    /// Created on first use, since most steps store nothing.
+    writer: Option<BlobWriter<'a>>,
+    /// Blobs that the outputs need, and that the store may have had before.
+    needed: BTreeSet<Digest>,
+}
+
+impl<'a> OutputWriter<'a> {
+    pub fn new(store: &'a BlobStore) -> Self {
+        OutputWriter { store, writer: None, needed: BTreeSet::new() }
+    }
+
+    pub fn blobs(&mut self) -> Result<&mut BlobWriter<'a>, Error> {
+        let writer = self.writer.take().map_or_else(|| self.store.writer(), Ok)?;
+        Ok(self.writer.insert(writer))
+    }
+
+    /// Makes the blobs visible, and returns all that the outputs need.
+    pub fn commit(mut self) -> Result<Vec<Digest>, Error> {
+        if let Some(writer) = self.writer {
+            self.needed.extend(writer.blobs());
+            // The upload is what makes the blobs of a cache durable.
+            if self.store.is_cache() { writer.commit() } else { writer.commit_durably() }?;
+        }
+        Ok(self.needed.into_iter().collect())
+    }
+
+    /// Stores the matches of each pattern: one file as itself, anything else as a tree.
+    pub fn put(
+        &mut self,
+        catalog: &Catalog,
+        step: &PutSource<'_>,
+    ) -> Result<Vec<OutputValue>, Error> {
+        let mut outputs = BTreeMap::new();
+        for text in &catalog.put {
+            let pattern = parse_pattern(text)?;
+            let mut has_match = false;
+            let preserved = step.preserved.filter(|preserved| preserved.exists());
+            for directory in preserved.into_iter().chain([step.directory]) {
+                let is_preserved = directory != step.directory;
+                let is_skipped = |Match { path, found }: &Match| {
+                    if is_preserved {
+                        *found != Found::File || step.directory.join(path).exists()
+                    } else {
+                        *found == Found::File
+                            && path != Path::new(pattern.base())
+                            && step.is_project_file(&directory.join(path))
+                    }
+                };
+                let matches = Matches::new(&pattern, directory, step.has_succeeded)?;
+                has_match |= matches.is_directory();
+                let mut matches = matches
+                    .inspect(|_| has_match = true)
+                    .filter(|found| !found.as_ref().is_ok_and(is_skipped))
+                    .peekable();
+                if is_preserved && matches.peek().is_none() {
+                    continue;
+                }
+                let source = PutSource { directory, ..*step };
+                let output = self.put_matches(&pattern, matches, &source, catalog.is_hash_only)?;
+                outputs.extend(output.map(|output| (output.key.clone(), output)));
+            }
+            if !has_match && step.has_succeeded && !catalog.is_optional {
+                return Err(no_match_error(text, step.directory));
+            }
+        }
+        Ok(outputs.into_values().collect())
+    }
+
+    fn put_matches(
+        &mut self,
+        pattern: &PathPattern,
+        mut matches: impl Iterator<Item = Result<Match, Error>>,
+        step: &PutSource<'_>,
+        is_hash_only: bool,
+    ) -> Result<Option<OutputValue>, Error> {
+        let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
+        if let [Match { path, found: Found::File }] = &head[..]
+            && let Some(name) =
+                mask_path(step.masks, path).to_str().filter(|it| is_artifact_path(it))
+        {
+            let FileContent { hash: blob, size, is_executable, .. } =
+                self.put_file(&step.directory.join(path), step, is_hash_only)?;
+            let (path, is_stored) = (name.into(), !is_hash_only);
+            return Ok(Some(
+                ArtifactFile { path, blob, size, is_executable, is_stored }.to_output(),
+            ));
+        }
+        let base = Path::new(pattern.base());
+        let is_empty_dir = || {
+            let entries = fs::read_dir(step.directory.join(base));
+            pattern.is_whole_directory() && entries.is_ok_and(|mut it| it.next().is_none())
+        };
+        if head.is_empty() && !is_empty_dir() {
+            return Ok(None);
+        }
+        let matches = head.into_iter().map(Ok).chain(matches);
+        let StoredTree { reference, tree, .. } =
+            self.put_tree(base, matches, step, is_hash_only)?;
+        let base = mask_path(step.masks, base).to_string_lossy().into();
+        let artifact = ArtifactTree { base, tree: reference, is_stored: !is_hash_only };
+        Ok(Some(artifact.to_output(tree.paths_hash())))
+    }
+
+    /// Stores a file as a blob of its own.
+    pub fn put_file(
+        &mut self,
+        location: &Path,
+        step: &PutSource<'_>,
+        is_hash_only: bool,
+    ) -> Result<FileContent, Error> {
+        let to_error = |error| Error::storage("read", location, &error);
+        let file = untrusted_files::open(location).map_err(to_error)?;
+        let metadata = file.metadata().map_err(to_error)?;
+        let is_executable = metadata.mode() & 0o100 != 0;
+        let ((hash, size), location) = if is_hash_only {
+            ((hash(file).map_err(to_error)?, metadata.len()), FileLocation::Unstored)
+        } else {
+            let mut sink = StepSink { writer: self.blobs()?, disposable: step.disposable };
+            (sink.put_file(file, location)?, FileLocation::Blob)
+        };
+        Ok(FileContent { hash, size, is_executable, location })
+    }
+
+    /// Stores matches as a tree whose paths are relative to `base`.
+    pub fn put_tree(
+        &mut self,
+        base: &Path,
+        matches: impl Iterator<Item = Result<Match, Error>>,
+        step: &PutSource<'_>,
+        is_hash_only: bool,
+    ) -> Result<StoredTree, Error> {
+        let (store, root) = (self.store, step.directory.join(base));
+        let mut sink = StepSink { writer: self.blobs()?, disposable: step.disposable };
+        let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
+        let previous = PreviousTree::of(store, base);
+        previous.offer(&mut writer);
+        let mut masked = HashMap::new();
+        for found in matches {
+            let Match { path, found } = found?;
+            let path = path.strip_prefix(base).unwrap_or(&path);
+            let (location, name) = (root.join(path), mask_path(step.masks, path));
+            if name != path {
+                masked.insert(name.clone(), path.to_owned());
+            }
+            let to_error = |error| Error::storage("read", &location, &error);
+            let kind = match found {
+                Found::File if !is_hash_only => {
+                    writer.add_file(name, untrusted_files::open(&location).map_err(to_error)?)?;
+                    continue;
+                }
+                Found::File => EntryKind::File(hash_only(&location).map_err(to_error)?),
+                Found::Link(target) => EntryKind::Link(mask_path(step.masks, &target).into()),
+                Found::EmptyDir => EntryKind::EmptyDir,
+                Found::Unsupported(reason) => return Err(reason.error(&name)),
             };
-            let is_named = |path: &String| path == text.trim_start_matches("./");
-            run_as::impersonate(|| {
-                matched.retain(|path, location| is_named(path) || !is_unchanged(location))
-            });
+            writer.add_entry(Entry { path: name.into(), kind })?;
         }
-        selected.extend(matched);
+        let stored = writer.finish(&mut |name| {
+            untrusted_files::open(&root.join(masked.get(name).map_or(name, PathBuf::as_path)))
+        })?;
+        if !is_hash_only && stored.reference.size >= REMEMBERED_BYTES_MIN {
+            previous.replace(stored.reference.root);
+        }
+        self.needed.extend(&stored.blobs);
+        Ok(stored)
     }
-    let mut files = Vec::with_capacity(selected.len());
-    for (path, location) in selected {
-        let to_error = |error| Error::storage("read", &location, &error);
-        let source = untrusted_files::open(&location).map_err(to_error)?;
-        let metadata = source.metadata().map_err(to_error)?;
-        let is_hash_only = catalog.is_hash_only && !is_object(&path);
-        let (blob, size) = if is_hash_only {
-            (hash(source).map_err(to_error)?, metadata.len())
-        } else {
-            writer.add_open_file(source, &location)?
-        };
-        let is_executable = metadata.permissions().mode() & 0o100 != 0;
-        let is_stored = !is_hash_only;
-        files.push(ArtifactFile { path: path.into(), blob, size, is_executable, is_stored });
-    }
-    Ok(files)
 }
 
-/// A fingerprint of the files that match the patterns; empty if there are none.
-pub fn fingerprint(patterns: &[String], directory: &Path) -> Result<String, Error> {
-    let mut state = String::new();
-    for text in patterns {
-        for (name, location) in find(text, directory, false)? {
-            // The file may have been deleted in the meantime.
-            let Ok(metadata) = fs::metadata(&location) else { continue };
-            let (seconds, nanos) = (metadata.mtime(), metadata.mtime_nsec());
-            state += &format!("{name} {} {seconds}.{nanos}\n", metadata.len());
+fn hash_only(location: &Path) -> io::Result<FileContent> {
+    let file = untrusted_files::open(location)?;
+    let metadata = file.metadata()?;
+    let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+    Ok(FileContent { hash: hash(file)?, size, is_executable, location: FileLocation::Unstored })
+}
+
+/// Moves the large files of a disposable directory into the store, and copies all others.
+struct StepSink<'w, 'a> {
+    writer: &'w mut BlobWriter<'a>,
+    disposable: Option<&'w Path>,
+}
+
+impl BlobSink for StepSink<'_, '_> {
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        self.writer.missing(blobs)
+    }
+
+    fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        self.writer.put_bytes(blob, bytes)
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        let is_large = file.metadata().is_ok_and(|metadata| metadata.len() > PACKED_FILE_BYTES_MAX);
+        // The path may have led elsewhere through a link, so the open file decides.
+        let is_inside = |dir: &Path| untrusted_files::is_inside(&file, dir);
+        if is_large && self.disposable.is_some_and(is_inside) {
+            self.writer.adopt_file(file, path)
+        } else {
+            self.writer.add_open_file(file, path)
         }
     }
-    Ok(state)
+}
+
+/// The last tree that this host stored for a directory name. The next one probably shares most of
+/// its files. This is only a hint, so errors are ignored.
+struct PreviousTree<'a> {
+    store: &'a BlobStore,
+    pointer: PathBuf,
+}
+
+impl<'a> PreviousTree<'a> {
+    fn of(store: &'a BlobStore, base: &Path) -> Self {
+        let name = Digest::of(base.as_os_str().as_encoded_bytes()).to_string();
+        // A fixed number of pointers needs no cleanup.
+        PreviousTree { store, pointer: store.root().with_file_name("trees").join(&name[..3]) }
+    }
+
+    fn offer(&self, writer: &mut TreeWriter<'_>) {
+        let root = fs::read_to_string(&self.pointer).ok().and_then(|text| Digest::from_hex(&text));
+        let Some(root) = root else { return };
+        let _ = tree::for_each_entry(self.store, root, Path::new(""), &mut |entry| {
+            entry.content().into_iter().for_each(|content| writer.reuse(content));
+            Ok(())
+        });
+    }
+
+    fn replace(&self, root: Digest) {
+        let _ = files::create_dir_all(self.pointer.parent().unwrap_or(&self.pointer))
+            .and_then(|()| files::replace(&self.pointer, root.to_string().as_bytes()));
+    }
 }
 
 /// Masks secrets in the cell outputs of an executed notebook, as in the logs of any step.
@@ -142,102 +325,6 @@ pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
     }
     untrusted_files::overwrite(&path, &masked)
         .map_err(|error| Error::storage("write", &path, &error))
-}
-
-/// All files that match a pattern, by name.
-pub fn find(
-    text: &str,
-    directory: &Path,
-    is_required: bool,
-) -> Result<BTreeMap<String, PathBuf>, Error> {
-    let files = search(text, directory)?.files;
-    if files.is_empty() && is_required {
-        return Err(no_match_error(text, directory));
-    }
-    Ok(files)
-}
-
-/// The links to directories of the step that the patterns match, with their targets.
-pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Error> {
-    let mut targets = BTreeMap::new();
-    for text in patterns {
-        targets.extend(search(text, directory)?.links.into_iter().filter_map(|name| {
-            let target = fs::read_link(directory.join(&name)).ok()?.to_str()?.to_owned();
-            stays_inside(Path::new(&name), Path::new(&target)).then_some((name, target))
-        }));
-    }
-    Ok(targets.into_iter().collect())
-}
-
-fn search(text: &str, directory: &Path) -> Result<Matches, Error> {
-    let to_error = |error| Error::storage("read", directory, &error);
-    let root = directory.canonicalize().map_err(to_error)?;
-    let pattern = PathPattern::new(text).map_err(|reason| Error::new(Code::BadGraph, reason))?;
-    let base = pattern.base();
-    let start = directory.join(base);
-    // A name that is not UTF-8 cannot be written into a pipeline either.
-    let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !EXCLUDED.contains(&name));
-    let is_not_found = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-    let entries = WalkDir::new(&start).into_iter();
-    let mut search = Matches::default();
-    for entry in entries.filter_entry(|it| it.depth() == 0 || is_searched(it.file_name())) {
-        let entry = match entry {
-            Err(error) if error.io_error().is_some_and(is_not_found) => continue,
-            entry => entry.map_err(|error| walk_error(directory, error))?,
-        };
-        let location = entry.path();
-        let to_error = |error| Error::storage("read", location, &error);
-        let path = match location.strip_prefix(&start) {
-            Ok(inner) if entry.depth() > 0 => Path::new(base).join(inner).display().to_string(),
-            _ => base.to_owned(),
-        };
-        let metadata = match fs::metadata(location) {
-            Err(error) if is_not_found(&error) => continue,
-            metadata => metadata.map_err(to_error)?,
-        };
-        if metadata.is_dir() {
-            if entry.depth() > 0 && entry.path_is_symlink() && pattern.matches(&path) {
-                search.links.push(path);
-            }
-        } else if metadata.is_file() && pattern.matches(&path) {
-            if !is_artifact_path(&path) {
-                let message = format!("invalid artifact name `{}`", path.escape_debug());
-                let reason = "the name contains a control character";
-                return Err(Error::new(Code::BadProject, message).with_detail(reason));
-            }
-            if !location.canonicalize().map_err(to_error)?.starts_with(&root) {
-                return Err(escapes_directory(&path));
-            }
-            if search.files.len() == FILES_MAX {
-                return Err(too_many_files_error(FILES_MAX));
-            }
-            search.files.insert(path, entry.into_path());
-        } else if !metadata.is_file() && entry.depth() == 0 {
-            let message = format!("`{path}` is a pipe, socket or device, not a regular file");
-            return Err(Error::new(Code::BadProject, message)
-                .with_help("writing the data to a regular file"));
-        }
-    }
-    Ok(search)
-}
-
-#[derive(Default)]
-struct Matches {
-    files: BTreeMap<String, PathBuf>,
-    /// Links to directories. They are not followed, because they may form a cycle.
-    links: Vec<String>,
-}
-
-pub fn too_many_files_error(files: usize) -> Error {
-    let message = match files {
-        0 => "the step has too many outputs to record".to_owned(),
-        _ => format!(
-            "too many artifacts: found at least {files}, but the limit is about 500 per step"
-        ),
-    };
-    Error::new(Code::BadProject, message).with_help(
-        "combining the files into one `tar` archive, and the values into one JSON object",
-    )
 }
 
 fn no_match_error(pattern: &str, directory: &Path) -> Error {

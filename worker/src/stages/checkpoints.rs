@@ -4,30 +4,34 @@
 //! next to each workspace describes them, also for the next daemon.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::TreeRef;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Catalog, Task};
+use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::step_path::format_step_path;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, read_text_file};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::catalog_get::parse_pattern;
+use super::catalog_put::{OutputWriter, PutSource};
+use super::matches::{Match, Matches};
 use super::workspaces::{Workspaces, is_staging_failure};
-use super::{catalog_get, catalog_put, stage_thread, task_directory};
+use super::{stage_thread, task_directory};
 use crate::run_as;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const STATE_FILE_NAME: &str = "note";
-/// The name prefix of a link in a file list. Readers of files skip such entries.
-const LINK_PREFIX: &str = "link ";
 /// The name prefix of the directories that hold checkpoint state.
 pub const CHECKPOINT_PREFIX: &str = "keeps-";
 
@@ -98,26 +102,14 @@ impl Workspaces {
     }
 
     fn unpack_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
-        let list = match &self.remote {
+        let root = match &self.remote {
             Some(remote) => remote.checkpoint(key)?,
             None => fs::read_to_string(self.local_pointer(key))
                 .ok()
                 .and_then(|it| Digest::from_hex(&it)),
         };
-        let Some(list) = list else { return Ok(()) };
-        self.ensure_local([list])?;
-        let store = self.store()?;
-        let text = store.content(list)?;
-        let files = ArtifactFile::decode_list(&text)?;
-        self.ensure_local(files.iter().map(|file| file.blob))?;
-        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        files.iter().try_for_each(|file| catalog_get::copy_into(store, file, directory))?;
-        parse_list(&text)?.iter().try_for_each(|(name, target)| {
-            match name.strip_prefix(LINK_PREFIX) {
-                Some(name) => catalog_get::link(directory, name, Path::new(target)),
-                None => Ok(()),
-            }
-        })
+        let Some(root) = root else { return Ok(()) };
+        Unpacker::new(self, Existing::ReplaceAll).unpack(&Tree::load_root(self, root)?, directory)
     }
 
     /// Stores a trial's checkpoint if it has changed. After a success, clears it instead.
@@ -131,16 +123,14 @@ impl Workspaces {
         if has_succeeded {
             return self.set_pointer(key, (&checkpoint.run, fence), None);
         }
-        let scan = || catalog_put::fingerprint(&checkpoint.patterns, &checkpoint.directory);
-        let mut state = run_as::impersonate(scan)?;
-        let scan = || catalog_put::links(&checkpoint.patterns, &checkpoint.directory);
-        let links = run_as::impersonate(scan)?;
-        state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
+        let state = fingerprint(&checkpoint.patterns, &checkpoint.directory)?;
         if state.is_empty() || state == checkpoint.stored {
             return Ok(());
         }
-        let files = store_files(self.store()?, &checkpoint.patterns, &checkpoint.directory)?;
-        let list = self.store_list(&files, links)?;
+        let mut writer = OutputWriter::new(self.store()?);
+        let list = store_tree(&mut writer, &checkpoint.patterns, &checkpoint.directory)?.root;
+        let blobs = writer.commit()?;
+        self.remote.iter().try_for_each(|remote| remote.send(self.store()?, &blobs))?;
         self.set_pointer(key, (&checkpoint.run, fence), Some(list))?;
         self.write_state(fence, &CheckpointState { stored: state, ..checkpoint })
     }
@@ -148,32 +138,28 @@ impl Workspaces {
     /// Registers the files of a failed trial with the coordinator under its run, because a run log
     /// names only those of the last attempt.
     pub fn register_failed_files(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
-        let files =
-            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
-        let files: Vec<_> = files.filter(|file| file.is_stored).collect();
-        let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
+        let artifacts =
+            outcome.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
+        let artifacts: Vec<_> = artifacts.filter(Artifact::is_stored).collect();
+        let Some(remote) = self.remote.as_ref().filter(|_| !artifacts.is_empty()) else {
             return Ok(());
         };
-        let (list, trial) = (self.store_list(&files, Vec::new())?, (run.as_str(), outcome.fence));
+        let mut writer = OutputWriter::new(self.store()?);
+        let all = tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
+        writer.commit()?;
+        let listing = all.blobs.difference(&all.tree.content_blobs()).copied().collect::<Vec<_>>();
+        remote.send(self.store()?, &listing)?;
+        let trees = artifacts.iter().filter_map(|artifact| match artifact {
+            Artifact::Tree(artifact) => Some(artifact.tree.root),
+            Artifact::File(_) => None,
+        });
         let key = Digest::of(format!("{run} {}", outcome.fence).as_bytes());
-        // The coordinator remembers each list of a run, also one that no attempt needs any more.
-        remote.set_checkpoint(key, trial, Some(list))?;
-        remote.set_checkpoint(key, trial, None)
-    }
-
-    /// Stores a list of files and links, and uploads the list and the files to the remote store.
-    fn store_list(
-        &self,
-        files: &[ArtifactFile],
-        links: Vec<(String, String)>,
-    ) -> Result<Digest, Error> {
-        let store = self.store()?;
-        let list = write_list(store, files, links)?;
-        if let Some(remote) = &self.remote {
-            let blobs = files.iter().map(|file| file.blob).chain([list]);
-            remote.send(store, &blobs.collect::<Vec<_>>())?;
+        let trial = (run.as_str(), outcome.fence);
+        // The coordinator remembers each tree of a run, also one that no attempt needs any more.
+        for root in trees.chain([all.reference.root]) {
+            remote.set_checkpoint(key, trial, Some(root))?;
         }
-        Ok(list)
+        remote.set_checkpoint(key, trial, None)
     }
 
     fn set_pointer(
@@ -246,62 +232,61 @@ pub fn start_checkpoint_thread(
     stage_thread("progress").spawn(work).map(|_| ())
 }
 
-/// Stores the checkpoint of a task that ran in its project directory. Returns the digest of the
-/// file list, or None if there are no files.
+/// Stores the checkpoint of a task that ran in its project directory. Returns the root of its tree,
+/// or None if there are no files.
 pub fn store_local_checkpoint(
     store: &BlobStore,
     task: &Task,
     project: &Path,
 ) -> Result<Option<Digest>, Error> {
     let directory = task_directory(task, project);
-    if !directory.is_dir() {
+    if !directory.is_dir() || fingerprint(&task.keep, &directory)?.is_empty() {
         return Ok(None);
     }
-    let files = store_files(store, &task.keep, &directory)?;
-    let links = catalog_put::links(&task.keep, &directory)?;
-    (!files.is_empty()).then(|| write_list(store, &files, links)).transpose()
+    let mut writer = OutputWriter::new(store);
+    let tree = store_tree(&mut writer, &task.keep, &directory)?;
+    writer.commit().map(|_| Some(tree.root))
 }
 
-fn store_files(
-    store: &BlobStore,
+/// The matches of all patterns, each path once.
+fn matches(patterns: &[String], directory: &Path) -> Result<Vec<Match>, Error> {
+    let mut all = Vec::new();
+    for text in patterns {
+        for found in Matches::new(&parse_pattern(text)?, directory, false)? {
+            all.push(found?);
+        }
+    }
+    all.sort_by(|a, b| a.path.cmp(&b.path));
+    // One pattern may reach through a link that another one stores as a link.
+    all.dedup_by(|later, earlier| later.path.starts_with(&earlier.path));
+    Ok(all)
+}
+
+fn store_tree(
+    writer: &mut OutputWriter<'_>,
     patterns: &[String],
     directory: &Path,
-) -> Result<Vec<ArtifactFile>, Error> {
-    let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
-    let step = catalog_put::PutSource {
-        directory,
-        objects: directory,
-        has_succeeded: false,
-        project: None,
-    };
-    catalog_put::store_files(store, &catalog, &step)
+) -> Result<TreeRef, Error> {
+    let matches = matches(patterns, directory)?.into_iter().map(Ok);
+    Ok(writer.put_tree(Path::new(""), matches, &PutSource::live(directory), false)?.reference)
 }
 
-fn write_list(
-    store: &BlobStore,
-    files: &[ArtifactFile],
-    links: Vec<(String, String)>,
-) -> Result<Digest, Error> {
-    let mut list_entries = parse_list(ArtifactFile::encode_list(files).as_bytes())?;
-    list_entries
-        .extend(links.into_iter().map(|(name, target)| (format!("{LINK_PREFIX}{name}"), target)));
-    let text = serde_json::json!(list_entries).to_string();
-    let list = Digest::of(text.as_bytes());
-    let mut writer = store.writer()?;
-    writer.append(list, text.as_bytes(), true)?;
-    writer.commit()?;
-    Ok(list)
+/// A hash of the names, sizes and times of the matches; empty if there are none.
+fn fingerprint(patterns: &[String], directory: &Path) -> Result<String, Error> {
+    let mut state = Vec::new();
+    for Match { path, found } in matches(patterns, directory)? {
+        // The file may have been deleted in the meantime.
+        let metadata = run_as::impersonate(|| fs::metadata(directory.join(&path))).ok();
+        let stamp = metadata.map(|it| (it.len(), it.mtime(), it.mtime_nsec()));
+        state.extend(format!("{path:?} {found:?} {stamp:?}\n").bytes());
+    }
+    Ok(if state.is_empty() { String::new() } else { Digest::of(&state).to_string() })
 }
 
 /// The key of a checkpoint from the directory that a run was sent from. The sender cannot compute
 /// the regular key, because a run log lacks some inputs of a step.
 pub fn sent_checkpoint_key(run: &RunId, path: &str, project: Digest) -> Digest {
     Digest::of(format!("sent {run}\n{path}\n{project}").as_bytes())
-}
-
-/// The names in a list, each with its text.
-fn parse_list(list: &[u8]) -> Result<Vec<(String, String)>, Error> {
-    serde_json::from_slice(list).map_err(|error| Error::new(Code::Damaged, error.to_string()))
 }
 
 /// The checkpoint key: a hash of the run, the step, its inputs, and the project files in `inputs`.
@@ -311,8 +296,8 @@ fn checkpoint_key(start: &StartTrial, inputs: &str) -> Digest {
     for (name, value) in start.scope.flatten() {
         text += &format!("{name}={}\n", value.raw_json());
     }
-    for (path, file) in start.scope.files() {
-        text += &format!("{path} {}\n", file.blob);
+    for artifact in start.scope.artifacts() {
+        text += &format!("{} {}\n", artifact.path(), artifact.hash());
     }
     Digest::of(text.as_bytes())
 }

@@ -3,22 +3,24 @@
 //! A pattern such as `data/*.csv` also matches files that the step only reads. They are put like
 //! the others, but they belong to the cache key, and a cache hit never restores them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::artifact::{ArtifactFile, PathPattern, is_artifact_path, is_object};
+use dagmar_common::artifact::{PathPattern, is_artifact_path};
+use dagmar_common::data::{FileContent, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
+use dagmar_storage::tree::{Found, StoredContents, Tree};
 use dagmar_storage::{BlobStore, hash};
 use serde::{Deserialize, Serialize};
 
 use super::cache_key::fingerprint;
-use super::catalog_put;
+use super::matches::{Match, Matches};
 use crate::untrusted_files;
 
 /// Fingerprints by the name of the file.
@@ -64,8 +66,10 @@ type Stamp = (u64, SystemTime);
 impl FileSnapshot {
     pub fn take(start: &StartTrial, directory: PathBuf, is_in_place: bool) -> Result<Self, Error> {
         let (mut files, taken_at) = (BTreeMap::new(), SystemTime::now());
-        for pattern in put_patterns(start).filter(|_| directory.is_dir()) {
-            for (name, path) in catalog_put::find(pattern, &directory, false)? {
+        for pattern in put_patterns(start).iter().filter(|_| directory.is_dir()) {
+            for found in Matches::new(pattern, &directory, false)? {
+                let Match { path, found: Found::File } = found? else { continue };
+                let (name, path) = (display_path(&path), directory.join(path));
                 match FileState::read(&path) {
                     Ok(state) => files.insert(name, state),
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -77,14 +81,13 @@ impl FileSnapshot {
     }
 
     /// Adds the files of earlier steps that a planned run would have restored by now.
-    pub fn with_upstream_files(mut self, start: &StartTrial) -> Self {
-        let patterns: Vec<_> =
-            put_patterns(start).filter_map(|it| PathPattern::new(it).ok()).collect();
-        for (name, file) in start.scope.files() {
-            if file.is_stored && !is_object(&name) && patterns.iter().any(|it| it.matches(&name)) {
-                let (content, is_executable) = (file.blob, file.is_executable);
+    pub fn with_upstream_files(mut self, start: &StartTrial, upstream: &Tree) -> Self {
+        let patterns = put_patterns(start);
+        for (path, file) in upstream.files() {
+            if file.is_available() && patterns.iter().any(|pattern| pattern.matches(path)) {
+                let (content, is_executable) = (file.hash, file.is_executable);
                 self.files
-                    .insert(name.to_string(), FileState { content, is_executable, stamp: None });
+                    .insert(display_path(path), FileState { content, is_executable, stamp: None });
             }
         }
         self
@@ -94,7 +97,7 @@ impl FileSnapshot {
     pub fn roles(
         &self,
         start: &StartTrial,
-        put: &[ArtifactFile],
+        [put, upstream]: [&Tree; 2],
         previous: &FileRoles,
         store: &BlobStore,
     ) -> FileRoles {
@@ -103,25 +106,23 @@ impl FileSnapshot {
             // No earlier run has left anything in a workspace, so all that was there is an input.
             roles.inputs = self.inputs(&roles);
         }
-        let patterns: Vec<_> =
-            put_patterns(start).filter_map(|it| PathPattern::new(it).ok()).collect();
-        let upstream = start.scope.files();
-        for file in put {
-            let name = file.path.to_string();
-            let stamp = fs::metadata(self.directory.join(&name)).and_then(|it| stamp_of(&it)).ok();
+        let (patterns, stored) = (put_patterns(start), StoredContents::new(store));
+        for (path, file) in put.files() {
+            let name = display_path(path);
+            let stamp = fs::metadata(self.directory.join(path)).and_then(|it| stamp_of(&it)).ok();
             let initial = self.files.get(&name);
             let is_untouched = match initial {
-                Some(initial) => initial.content == file.blob && initial.stamp == stamp,
+                Some(initial) => initial.content == file.hash && initial.stamp == stamp,
                 None if patterns.iter().any(|pattern| pattern.matches(&name)) => false,
                 // The step named this file while it ran, so the snapshot has missed it.
                 None => stamp.is_some_and(|(_, modified)| modified < self.taken_at),
             };
             if is_untouched {
-                roles.inputs.insert(name, fingerprint(file.blob, file.is_executable));
+                roles.inputs.insert(name, fingerprint(file.hash, file.is_executable));
                 continue;
             }
             let may_be_input = |content: &Digest| {
-                *content == file.blob || !store.contains(*content) || upstream.contains_key(&*name)
+                *content == file.hash || upstream.get(path).is_some() || !stored.holds(*content)
             };
             let written = match initial.map(|initial| initial.content) {
                 Some(from) if !previous.written.contains_key(&name) => {
@@ -147,43 +148,41 @@ impl FileSnapshot {
     }
 
     /// The files that keep a result from being restored in place.
-    pub fn conflicts(
-        &self,
-        roles: &FileRoles,
-        put: &[ArtifactFile],
-        store: &BlobStore,
-    ) -> Vec<String> {
+    pub fn conflicts(&self, roles: &FileRoles, put: &Tree, store: &BlobStore) -> Vec<String> {
         if !self.is_in_place {
             return Vec::new();
         }
-        let may_restore = |file: &ArtifactFile| {
-            let path = self.directory.join(&*file.path);
-            let current = self.state(&file.path).map(|state| state.content);
-            match (current, roles.written.get(&*file.path)) {
+        let stored = StoredContents::new(store);
+        let may_restore = |path: &Path, file: &FileContent| {
+            let (name, path) = (display_path(path), self.directory.join(path));
+            let current = self.state(&name).map(|state| state.content);
+            match (current, roles.written.get(&name)) {
                 (Some(current), Some(Written::Changed { from }))
                     if *from != current.to_string() =>
                 {
                     false
                 }
-                (Some(current), _) if current == file.blob => true,
+                (Some(current), _) if current == file.hash => true,
                 (_, None) => false,
                 (None, _) => fs::symlink_metadata(&path)
                     .is_err_and(|error| error.kind() == ErrorKind::NotFound),
                 (Some(current), Some(Written::Edited { from })) if *from != current.to_string() => {
                     false
                 }
-                (Some(current), _) => !path.is_symlink() && store.read(current).is_ok(),
+                (Some(current), _) => !path.is_symlink() && stored.holds(current),
             }
         };
-        let blocked = put.iter().filter(|file| !may_restore(file)).map(|it| it.path.to_string());
+        let blocked = put.files().filter(|(path, file)| !may_restore(path, file));
+        let blocked = blocked.map(|(path, _)| display_path(path));
         // A result from a workspace lacks the files of the project, which are put in place.
-        let is_put = |name: &str| put.iter().any(|file| &*file.path == name);
+        let put: BTreeSet<String> = put.files().map(|(path, _)| display_path(path)).collect();
+        let is_put = |name: &str| put.contains(name);
         blocked.chain(roles.inputs.keys().filter(|name| !is_put(name)).cloned()).collect()
     }
 
     /// Whether a file is there with this content already.
-    pub fn has(&self, file: &ArtifactFile) -> bool {
-        self.state(&file.path).is_some_and(|state| state.content == file.blob)
+    pub fn has(&self, path: &Path, file: &FileContent) -> bool {
+        self.state(&display_path(path)).is_some_and(|state| state.content == file.hash)
     }
 
     pub fn directory(&self) -> &Path {
@@ -210,7 +209,6 @@ fn stamp_of(metadata: &fs::Metadata) -> io::Result<Stamp> {
     Ok((metadata.ino(), metadata.modified()?))
 }
 
-/// The patterns of `catalog_put`, without objects, which are in a directory of their own.
-fn put_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
-    start.task.catalog.put.iter().filter(|pattern| !is_object(pattern))
+fn put_patterns(start: &StartTrial) -> Vec<PathPattern> {
+    start.task.catalog.put.iter().filter_map(|text| PathPattern::new(text).ok()).collect()
 }

@@ -5,15 +5,12 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large_value::reference;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
-use dagmar_storage::{BlobStore, BlobWriter};
 
-/// Adds large values to `writer`, which is created on first use. If the remaining values are
+use super::catalog_put::OutputWriter;
+
+/// Adds large values to `writer`. If the remaining values are
 /// together too large for an outcome, the largest of them are moved too.
-pub fn offload<'a>(
-    store: &'a BlobStore,
-    writer: &mut Option<BlobWriter<'a>>,
-    outputs: &mut [OutputValue],
-) -> Result<(), Error> {
+pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Result<(), Error> {
     let size = |output: &&mut OutputValue| output.value.raw_json().len();
     let mut total: usize = outputs.iter_mut().map(|output| size(&output)).sum();
     let mut by_size: Vec<&mut OutputValue> = outputs.iter_mut().collect();
@@ -28,11 +25,7 @@ pub fn offload<'a>(
         if reference.raw_json().len() >= bytes {
             break;
         }
-        let writer = match &mut *writer {
-            Some(writer) => writer,
-            None => writer.insert(store.writer()?),
-        };
-        writer.append(digest, output.value.raw_json().as_bytes(), true)?;
+        writer.blobs()?.append(digest, output.value.raw_json().as_bytes(), true)?;
         total = total - bytes + reference.raw_json().len();
         output.value = reference;
     }

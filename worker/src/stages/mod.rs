@@ -12,6 +12,7 @@ mod extra_threads;
 mod inputs;
 mod jobs;
 mod large_values;
+mod matches;
 mod project_copy;
 mod result_cache;
 mod unstored_files;
@@ -25,14 +26,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-pub use catalog_get::{copy_into, select_artifacts};
+pub use catalog_get::select_artifacts;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial};
-use dagmar_common::{artifact, large_value};
 use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
@@ -223,12 +224,7 @@ impl Stages {
     /// Whether something has to happen before the process starts.
     pub fn needs_preparation(&self, start: &StartTrial) -> bool {
         let has_files = if self.workspaces.is_in_place(start) {
-            let get = &start.task.catalog.get;
-            // Every function may get objects, and most runs have none.
-            let has_objects = || start.scope.files().keys().any(|path| artifact::is_object(path));
-            !start.task.catalog.on_demand.is_empty()
-                || !get.iter().all(|pattern| artifact::is_object(pattern))
-                || !get.is_empty() && has_objects()
+            !start.task.catalog.get.is_empty()
         } else {
             let has_python = start.task.environment.python.is_some();
             start.code_snapshot.is_some() || !start.task.catalog.is_empty() || has_python

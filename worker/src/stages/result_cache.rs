@@ -7,12 +7,14 @@
 //! key is therefore the newest result, and a result with inputs is also stored under a key that
 //! includes them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 
-use dagmar_common::artifact::{ArtifactFile, is_object};
+use dagmar_common::artifact::Artifact;
+use dagmar_common::code_identity;
+use dagmar_common::data::FileContent;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
@@ -20,7 +22,8 @@ use dagmar_common::lease::{Outcome, OutputSource, OutputValue, StartTrial, Trial
 use dagmar_common::output::OutputKind;
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
-use dagmar_common::{code_identity, large_value};
+use dagmar_storage::references::{BlobUse, References};
+use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_storage::{PACKAGE_PREFIX, PYTHON_PREFIX, ResultCache, SALT};
 use dagmar_supervisor::sync::lock;
 use serde::de::DeserializeOwned;
@@ -28,9 +31,10 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::cache_key::{CacheKey, cache_key, with_upstream_files};
+use super::catalog_get::parse_pattern;
 use super::inputs::{FileRoles, FileSnapshot, Inputs};
 use super::workspaces::Workspaces;
-use super::{EndedTrial, Workspace, catalog_get, task_directory};
+use super::{EndedTrial, Workspace, task_directory};
 use crate::container::local_image_digests;
 use crate::executor::spawn_failure_outcome;
 use crate::run_as;
@@ -200,7 +204,7 @@ impl Workspaces {
         let Some(entry) = entry.filter(|_| inputs == roles.inputs) else {
             return Ok(Lookup::Miss(Vec::new()));
         };
-        let conflicts = current.conflicts(&roles, &files_in(&entry.outputs()), self.store()?);
+        let conflicts = current.conflicts(&roles, &self.files_in(&entry.outputs())?, self.store()?);
         Ok(if conflicts.is_empty() { Lookup::Hit(entry) } else { Lookup::Miss(conflicts) })
     }
 
@@ -209,21 +213,25 @@ impl Workspaces {
         if self.read_entry::<Salt>(SALT)?.is_none() {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
-        let cache_key =
-            with_upstream_files(self.cache_key(start, &self.root, None)?, start, &self.root)
-                .map_err(|error| Error::storage("read the files in", &self.root, &error))?;
-        let current = self.snapshot(start, &self.root)?.with_upstream_files(start);
+        let upstream = self.upstream_files(start)?;
+        let cache_key = with_upstream_files(
+            self.cache_key(start, &self.root, None)?,
+            &upstream,
+            start,
+            &self.root,
+        )
+        .map_err(|error| Error::storage("read the files in", &self.root, &error))?;
+        let current = self.snapshot(start, &self.root)?.with_upstream_files(start, &upstream);
         let conflicts = match self.look_up(start, &cache_key, &current)? {
             Lookup::Miss(conflicts) => conflicts,
             Lookup::Hit(entry) => {
                 let (store, outputs) = (self.store()?, entry.outputs());
-                let is_stored = |output: &OutputValue| {
-                    large_value::blobs_of(&output.key, &output.value)
-                        .into_iter()
-                        .all(|blob| store.contains(blob))
-                };
-                let is_available = |file: &ArtifactFile| file.is_stored || current.has(file);
-                if outputs.iter().all(is_stored) && files_in(&outputs).iter().all(is_available) {
+                let is_stored =
+                    self.blobs_of(&outputs)?.into_iter().all(|blob| store.contains(blob));
+                let files = self.files_in(&outputs)?;
+                if is_stored
+                    && files.files().all(|(path, it)| it.is_available() || current.has(path, it))
+                {
                     return Ok(CachePrediction::Hit(outputs));
                 }
                 Vec::new()
@@ -237,19 +245,39 @@ impl Workspaces {
 
     /// Restores the files of a cached result. If one is missing, fails before writing any.
     fn restore(&self, outputs: &[OutputValue], current: &FileSnapshot) -> Result<(), Error> {
-        let blobs =
-            outputs.iter().flat_map(|output| large_value::blobs_of(&output.key, &output.value));
-        let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
+        let (blobs, store) = (self.blobs_of(outputs)?, self.store()?);
         self.ensure_local(blobs.iter().copied())?;
         if let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) {
             // Send the blobs again, so that retention treats them as new.
             return remote.send(store, &blobs);
         }
-        let mut missing = files_in(outputs);
-        run_as::impersonate(|| missing.retain(|file| !current.has(file)));
-        // A file without a copy cannot be placed, so it goes first.
-        missing.sort_by_key(|file| file.is_stored);
-        missing.iter().try_for_each(|file| catalog_get::copy_into(store, file, current.directory()))
+        let files = self.files_in(outputs)?;
+        let is_missing =
+            |(path, file): &(&Path, &FileContent)| !file.is_available() && !current.has(path, file);
+        if let Some((path, _)) = run_as::impersonate(|| files.files().find(is_missing)) {
+            return Err(Error::new(Code::NotFound, format!("{} was not stored", path.display())));
+        }
+        if files.is_empty() {
+            return Ok(());
+        }
+        Unpacker::new(self, Existing::ReplaceFiles).unpack(&files, current.directory())
+    }
+
+    fn blobs_of(&self, outputs: &[OutputValue]) -> Result<Vec<Digest>, Error> {
+        let mut blobs = BTreeSet::new();
+        let mut add = |used: BlobUse| _ = blobs.insert(used.blob());
+        let mut references = References::new(self, &mut add);
+        outputs.iter().try_for_each(|output| references.value(&output.key, &output.value))?;
+        Ok(blobs.into_iter().collect())
+    }
+
+    fn files_in(&self, outputs: &[OutputValue]) -> Result<Tree, Error> {
+        let artifacts = outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
+        tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))
+    }
+
+    fn upstream_files(&self, start: &StartTrial) -> Result<Tree, Error> {
+        tree::overlay(self, &start.scope.artifacts(), Path::new(""))
     }
 
     /// Caches the result of a trial, and adds the reason for its miss to its outputs.
@@ -272,11 +300,13 @@ impl Workspaces {
             .find(|it| OutputKind::CodeIdentity.name_in(&it.key) == Some(code_identity::IMAGE));
         let image = image.map(|output| output.value.unquoted());
         let stored_result = self.cache_key(&start, base, image).and_then(|cache_key| {
-            let (store, put) = (self.store()?, files_in(&outcome.outputs));
+            let (store, put) = (self.store()?, self.files_in(&outcome.outputs)?);
+            let upstream = self.upstream_files(&start)?;
             let latest: Option<LatestEntry> = self.read_entry(&latest_entry_name(&start))?;
             let previous_roles = latest.map(|latest| latest.files).unwrap_or_default();
-            let files =
-                run_as::impersonate(|| snapshot.roles(&start, &put, &previous_roles, store));
+            let files = run_as::impersonate(|| {
+                snapshot.roles(&start, [&put, &upstream], &previous_roles, store)
+            });
             let entry = CacheEntry { run, step, outputs: outputs.collect(), files };
             self.write_entry(&entry_name(&cache_key), &entry)?;
             if !entry.files.inputs.is_empty() {
@@ -307,8 +337,11 @@ impl Workspaces {
         let secret_cache = self.secret_caches.for_trial(start);
         let host_hashes =
             host_inputs::hashes([&*start.task], environment, base, &secret_cache, self.salt()?);
+        let (artifacts, patterns) = (start.scope.artifacts(), start.task.catalog.input_patterns());
+        let inputs = patterns.map(|text| tree::select(self, &artifacts, &parse_pattern(text)?));
+        let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         // Steps may have left links to files that only this process can read.
-        let found = run_as::impersonate(|| cache_key(start, base, host_hashes));
+        let found = run_as::impersonate(|| cache_key(start, &inputs, base, host_hashes));
         let mut cache_key =
             found.map_err(|error| Error::storage("read the files in", base, &error))?;
         // A name with a digest identifies the image, even on a worker that has not pulled it.
@@ -362,13 +395,6 @@ impl Workspaces {
 fn to_output((name, json, is_variable): (String, String, bool)) -> OutputValue {
     let source = if is_variable { OutputSource::Variable } else { OutputSource::File };
     OutputValue { key: name.into(), value: Value::from_raw_json(json), source }
-}
-
-/// The files among outputs, without objects.
-fn files_in(outputs: &[OutputValue]) -> Vec<ArtifactFile> {
-    let files =
-        outputs.iter().filter_map(|output| ArtifactFile::from_output(&output.key, &output.value));
-    files.filter(|file| !is_object(&file.path)).collect()
 }
 
 fn with_inputs(cache_key: &CacheKey, task: &Task, inputs: &Inputs) -> CacheKey {

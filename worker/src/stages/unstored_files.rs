@@ -1,18 +1,15 @@
 //! Finds files that a task wrote in its workspace but did not store as artifacts.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::display;
 use dagmar_common::value::Value;
 use dagmar_storage::is_unmodified_input;
-
-use super::catalog_put::find;
 
 /// This directory is ignored, as are hidden files.
 const PYCACHE_DIR: &str = "__pycache__";
@@ -22,19 +19,9 @@ const LISTED_MAX: usize = 3;
 const VISITED_MAX: usize = 100_000;
 
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
-/// None if there are no such files. Files that match the checkpoint patterns in `checkpointed` are
-/// excluded.
-pub fn summary(
-    directory: &Path,
-    put: &[ArtifactFile],
-    checkpointed: &[String],
-) -> Option<OutputValue> {
-    let checkpointed =
-        checkpointed.iter().filter_map(|pattern| find(pattern, directory, false).ok());
-    let checkpointed: Vec<String> = checkpointed.flat_map(|found| found.into_keys()).collect();
-    let put =
-        put.iter().map(|file| &*file.path).chain(checkpointed.iter().map(String::as_str)).collect();
-    let mut unstored = search(directory, &put);
+/// None if there are no such files. `stored` has the patterns of the files that were stored.
+pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> {
+    let mut unstored = search(directory, stored);
     unstored.sort_unstable_by(|a, b| (Reverse(a.0), &a.1).cmp(&(Reverse(b.0), &b.1)));
     let listed = unstored.iter().take(LISTED_MAX);
     let listed = listed.map(|(size, path)| format!("{path} ({})", display::format_bytes(*size)));
@@ -47,11 +34,11 @@ pub fn summary(
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
-fn search(directory: &Path, put: &BTreeSet<&str>) -> Vec<(u64, String)> {
-    let mut first = Search { put, unstored: Vec::new(), pending_dirs: Vec::new(), visited: 0 };
+fn search(directory: &Path, stored: &[PathPattern]) -> Vec<(u64, String)> {
+    let mut first = Search { stored, unstored: Vec::new(), pending_dirs: Vec::new(), visited: 0 };
     first.visit(directory, "");
     let pending_dirs = first.pending_dirs.split_off(first.pending_dirs.len().div_ceil(2));
-    let mut second = Search { put, unstored: Vec::new(), pending_dirs, visited: 0 };
+    let mut second = Search { stored, unstored: Vec::new(), pending_dirs, visited: 0 };
     std::thread::scope(|scope| {
         if !second.pending_dirs.is_empty() {
             scope.spawn(|| second.visit_pending());
@@ -63,7 +50,7 @@ fn search(directory: &Path, put: &BTreeSet<&str>) -> Vec<(u64, String)> {
 }
 
 struct Search<'a> {
-    put: &'a BTreeSet<&'a str>,
+    stored: &'a [PathPattern],
     /// Sizes and paths.
     unstored: Vec<(u64, String)>,
     /// Directories still to visit.
@@ -93,9 +80,12 @@ impl Search<'_> {
             }
             let child_path =
                 if path.is_empty() { name.into_owned() } else { format!("{path}/{name}") };
+            let mut patterns = self.stored.iter().filter(|pattern| pattern.matches(&child_path));
             if metadata.is_dir() {
-                self.pending_dirs.push((entry.path(), child_path));
-            } else if metadata.is_file() && !self.put.contains(&*child_path) {
+                if !patterns.any(PathPattern::is_whole_directory) {
+                    self.pending_dirs.push((entry.path(), child_path));
+                }
+            } else if metadata.is_file() && patterns.next().is_none() {
                 self.unstored.push((metadata.len(), child_path));
             }
         }

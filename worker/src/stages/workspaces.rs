@@ -9,28 +9,33 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::artifact::{self, ArtifactFile, is_object};
+use dagmar_common::artifact::{PUT_LINKS_DIR, PathPattern};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Catalog;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
-use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartTrial, TrialStatus};
+use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::output::OutputKind;
-use dagmar_storage::{BlobStore, CodeManifest, mark_as_input, stays_inside};
+use dagmar_storage::tree::{Existing, Unpacker, stays_inside};
+use dagmar_storage::{BlobSource, BlobStore, CodeManifest, artifact_mtime};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
+use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
+use super::matches::Matches;
 use super::project_copy::ProjectCopy;
 use super::result_cache::CacheState;
 use super::{
-    EndedTrial, RemoteStore, catalog_get, catalog_put, large_values, task_directory, unstored_files,
+    EndedTrial, RemoteStore, Workspace, catalog_put, large_values, select_artifacts,
+    task_directory, unstored_files,
 };
 use crate::remove_dir::remove_all;
 use crate::run_as::{self, RunAs};
 use crate::task::secret_cache::SecretCaches;
-use crate::task::secrets::{mask_path, mask_value};
+use crate::task::secrets::mask_value;
 use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
 
 /// How many projects are remembered as verified. Beyond that, all are verified again.
@@ -231,50 +236,26 @@ impl Workspaces {
         if self.remote.is_some() {
             self.ensure_local(large_value::references_in_scope(&start.scope))?;
         }
-        let catalog = &start.task.catalog;
-        if catalog.input_patterns().next().is_none() {
+        let (catalog, is_in_place) = (&start.task.catalog, self.is_in_place(start));
+        if catalog.get.is_empty() {
             return Ok(());
         }
         let directory = task_directory(&start.task, base);
         // A copy of the project has all of its files, also those that no step has written.
-        let exists_locally = |text: &str| {
-            !self.is_in_place(start)
-                && catalog_put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
+        let exists_locally = |pattern: &PathPattern| {
+            !is_in_place
+                && Matches::new(pattern, &directory, false).is_ok_and(|mut it| it.next().is_some())
         };
-        let mut available = start.scope.files();
-        if available.keys().any(|path| is_object(path)) {
-            catalog_get::drop_replaced_objects(&mut available, &start.scope, self.store()?)?;
-        }
-        let objects = objects_dir(&self.directory, start.fence);
-        let on_demand_dir = objects.join(artifact::REQUESTED_FILES_DIR);
-        let selected =
-            catalog_get::select_artifacts(catalog, &available, &exists_locally)?.into_iter();
-        let selected =
-            selected.map(|file| (if is_object(&file.path) { &objects } else { &directory }, file));
-        let on_demand = catalog_get::on_demand_files(catalog, &available)
-            .into_iter()
-            .map(|file| (&on_demand_dir, file));
-        let files: Vec<_> = selected.chain(on_demand).collect();
-        // Without a remote store, each file is verified while it is copied.
-        if self.remote.is_some() {
-            let stored = files.iter().filter(|(_, file)| file.is_stored);
-            self.ensure_local(stored.map(|(_, file)| file.blob))?;
-        }
-        let created = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
-        created.map_err(|error| Error::storage("make", &directory, &error))?;
-        for (target_dir, file) in files {
-            let is_marked = !self.is_in_place(start) && !is_object(&file.path);
-            if is_marked {
-                catalog_get::remove_obstacle(target_dir, &file.path)?;
+        let unpacker = if is_in_place {
+            Unpacker::new(self, Existing::ReplaceFiles)
+        } else {
+            Unpacker {
+                modified: Some(artifact_mtime()),
+                ..Unpacker::new(self, Existing::ReplaceAll)
             }
-            catalog_get::copy_into(self.store()?, &file, target_dir)?;
-            if is_marked {
-                let path = target_dir.join(&*file.path);
-                let marked = File::open(&path).and_then(|file| mark_as_input(&file));
-                marked.map_err(|error| Error::storage("write", &path, &error))?;
-            }
-        }
-        Ok(())
+        };
+        let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
+        selected.iter().try_for_each(|tree| unpacker.unpack(tree, &directory))
     }
 
     /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored
@@ -285,8 +266,6 @@ impl Workspaces {
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) -> Outcome {
-        let has_succeeded = outcome.status == TrialStatus::Succeeded;
-        let objects = objects_dir(&self.directory, outcome.fence);
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
         outcome.outputs.retain(|output| {
@@ -294,56 +273,73 @@ impl Workspaces {
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });
-        let masked = catalog_put::mask_notebook(ended);
-        let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
-        let step = catalog_put::PutSource {
-            directory: &ended.directory,
-            objects: &objects,
-            has_succeeded,
-            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
-        };
-        let mut writer = None;
-        let files = masked.and_then(|()| {
-            if catalog.put.is_empty() {
-                Ok(Vec::new())
-            } else {
-                catalog_put::add_files(writer.insert(self.store()?.writer()?), &catalog, &step)
-            }
-        });
+        let objects = objects_dir(&self.directory, outcome.fence);
+        let stored = self.store_outputs(outcome.clone(), ended, &catalog, is_awaited);
         if objects.exists() {
             self.remove(&objects);
         }
-        let added = files.and_then(|mut files| {
-            let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
-            let summarize = || unstored_files::summary(&ended.directory, &files, checkpointed);
-            let mut unstored =
-                ended.workspace.as_ref().and_then(|_| run_as::impersonate(summarize));
-            let mut outcome = outcome.clone();
-            large_values::offload(self.store()?, &mut writer, &mut outcome.outputs)?;
-            if let Some(masks) = &ended.masks {
-                files.iter_mut().for_each(|file| mask_path(masks, file));
-                unstored.iter_mut().for_each(|annotation| mask_value(masks, annotation));
-            }
-            let outcome = add_artifacts(outcome, &files, unstored)?;
-            // Commit only now: a blob that no outcome names would outlive its run.
-            if let Some(writer) = writer {
-                let blobs: Vec<Digest> = writer.blobs().collect();
-                writer.commit_durably()?;
-                self.upload(&blobs, is_awaited)?;
-            }
-            Ok(outcome)
-        });
-        match added {
+        match stored {
             Ok(outcome) => outcome,
             // The step's own failure is more informative.
-            Err(_) if !has_succeeded => outcome,
-            Err(error) => Outcome {
-                status: TrialStatus::Failed(ExitReason::InvalidOutput),
-                outputs: Vec::new(),
-                last_lines: error_text("cannot store artifacts", &error).into(),
-                ..outcome
-            },
+            Err(_) if outcome.status != TrialStatus::Succeeded => outcome,
+            Err(error) => {
+                let text = error_text("cannot store artifacts", &error);
+                let masked = ended.masks.as_ref().map(|masks| masks.mask_str(&text));
+                Outcome {
+                    status: TrialStatus::Failed(ExitReason::InvalidOutput),
+                    outputs: Vec::new(),
+                    last_lines: masked.unwrap_or(text).into(),
+                    ..outcome
+                }
+            }
         }
+    }
+
+    fn store_outputs(
+        &self,
+        mut outcome: Outcome,
+        ended: &EndedTrial,
+        catalog: &Catalog,
+        is_awaited: &AtomicBool,
+    ) -> Result<Outcome, Error> {
+        catalog_put::mask_notebook(ended)?;
+        let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        let preserved = objects_dir(&self.directory, outcome.fence).join(PUT_LINKS_DIR);
+        let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
+        let step = PutSource {
+            directory: &ended.directory,
+            has_succeeded,
+            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
+            disposable: ended.workspace.as_ref().map(Workspace::path),
+            preserved: Some(&preserved),
+            masks: ended.masks.as_deref(),
+        };
+        let mut writer = OutputWriter::new(self.store()?);
+        let artifacts = writer.put(catalog, &step)?;
+        large_values::offload(&mut writer, &mut outcome.outputs)?;
+        outcome.outputs.extend(artifacts);
+        if outcome.bytes() > OUTCOME_BYTES_MAX {
+            return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
+                .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
+        }
+        if ended.workspace.is_some() {
+            let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
+            let stored = catalog.put.iter().chain(checkpointed);
+            let stored: Vec<_> = stored.filter_map(|text| PathPattern::new(text).ok()).collect();
+            if let Some(mut note) =
+                run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored))
+            {
+                ended.masks.iter().for_each(|masks| mask_value(masks, &mut note));
+                outcome.outputs.push(note);
+                if outcome.bytes() > OUTCOME_BYTES_MAX {
+                    outcome.outputs.pop();
+                }
+            }
+        }
+        outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
+        // Commit only now: a blob that no outcome names would outlive its run.
+        self.upload(&writer.commit()?, is_awaited)?;
+        Ok(outcome)
     }
 
     /// Uploads blobs to the remote store, if there is one.
@@ -437,24 +433,16 @@ impl Workspaces {
     }
 }
 
-/// Adds the files to the outcome's outputs, and the annotation if it fits.
-fn add_artifacts(
-    mut outcome: Outcome,
-    files: &[ArtifactFile],
-    annotation: Option<OutputValue>,
-) -> Result<Outcome, Error> {
-    outcome.outputs.extend(files.iter().map(ArtifactFile::to_output));
-    if outcome.bytes() > OUTCOME_BYTES_MAX {
-        return Err(catalog_put::too_many_files_error(files.len()));
+/// The local store, which fetches from the remote one what it lacks.
+impl BlobSource for Workspaces {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.ensure_local([blob])?;
+        self.store()?.read(blob)
     }
-    if let Some(annotation) = annotation {
-        outcome.outputs.push(annotation);
-        if outcome.bytes() > OUTCOME_BYTES_MAX {
-            outcome.outputs.pop();
-        }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        if self.remote.is_some() { self.ensure_local(blobs.iter().copied()) } else { Ok(()) }
     }
-    outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(outcome)
 }
 
 /// Whether a retry may succeed. The store has accepted the coordinator, so a denial means that

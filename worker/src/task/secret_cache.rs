@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dagmar_common::artifact::{ArtifactFile, PathPattern, is_object};
+use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::StartTrial;
@@ -67,12 +67,11 @@ impl SecretCacheKey {
         };
         let patterns = start.task.catalog.get.iter().filter_map(|text| PathPattern::new(text).ok());
         let patterns: Vec<PathPattern> = patterns.collect();
-        let is_input = |file: &ArtifactFile| {
-            !is_object(&file.path) && patterns.iter().any(|pattern| pattern.matches(&file.path))
-        };
+        let is_input = |artifact: &Artifact| patterns.iter().any(|it| artifact.may_match(it));
         let working_dir = start.task.environment.working_dir.as_deref().unwrap_or_default();
-        let artifacts = start.scope.files().into_values().filter(is_input);
-        let artifacts = artifacts.map(|file| (format!("{working_dir}/{}", file.path), file.blob));
+        let artifacts = start.scope.artifacts().into_iter().filter(is_input);
+        let artifacts =
+            artifacts.map(|file| (format!("{working_dir}/{}", file.path()), file.hash()));
         SecretCacheKey::Workspace { code, artifacts: artifacts.collect() }
     }
 }

@@ -2,10 +2,9 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact;
 use dagmar_common::graph::{SecretLocation, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{OutputId, OutputKind};
@@ -175,12 +174,15 @@ pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
     }
 }
 
-pub fn mask_path(masks: &Masks, file: &mut artifact::ArtifactFile) {
-    let masked = masks.mask_str(&file.path);
-    if masked != *file.path {
-        tracing::warn!("a file name contains a secret; later steps will see it as `{masked}`");
-        file.path = masked.into();
+pub fn mask_path(masks: Option<&Masks>, path: &Path) -> PathBuf {
+    let Some(masks) = masks else { return path.to_owned() };
+    let masked = masks.mask_bytes(path.as_os_str().as_encoded_bytes());
+    let masked = PathBuf::from(OsString::from_vec(masked));
+    if masked != path {
+        let name = masked.display();
+        tracing::warn!("a file name contains a secret; later steps will see it as `{name}`");
     }
+    masked
 }
 
 enum OpenSource<'a> {

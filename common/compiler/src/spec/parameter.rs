@@ -35,6 +35,8 @@ const KINDS: &[(&str, ParameterKind)] = &[
     ("array", ParameterKind::List),
     ("object", ParameterKind::Object),
     ("dict", ParameterKind::Object),
+    ("file", ParameterKind::File),
+    ("dir", ParameterKind::Dir),
 ];
 
 /// The type with its article, for messages: `an integer`
@@ -47,6 +49,8 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
         ParameterKind::Text => "a string",
         ParameterKind::List => "a list",
         ParameterKind::Object => "an object",
+        ParameterKind::File => "a file",
+        ParameterKind::Dir => "a directory",
     }
 }
 

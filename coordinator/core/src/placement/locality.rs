@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use dagmar_common::artifact::{self, ArtifactFile};
+use dagmar_common::artifact::{self, Artifact};
 use dagmar_common::ids::{LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::OutputKind;
@@ -40,7 +40,7 @@ impl State {
             return;
         }
         let files = outputs.iter().filter_map(|output| {
-            as_large_input(&ArtifactFile::from_output(&output.key, &output.value)?)
+            as_large_input(&Artifact::from_output(&output.key, &output.value)?)
         });
         let files: Vec<InputFile> = files.collect();
         self.record_holder(worker, &files, self.last_applied);
@@ -127,7 +127,7 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
         let scope = scope::of_node(run, row);
         for pattern in patterns {
             let mut remaining = FILES_READ_MAX;
-            scope.files_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
+            scope.artifacts_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
                 files.extend(as_large_input(&file));
                 remaining -= 1;
                 remaining > 0
@@ -139,8 +139,8 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     files
 }
 
-fn as_large_input(file: &ArtifactFile) -> Option<InputFile> {
-    let [a, b, c, d, e, f, g, h, ..] = file.blob.0;
-    let is_large = file.is_stored && file.size >= FILE_BYTES_MIN;
-    is_large.then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), file.size))
+fn as_large_input(file: &Artifact) -> Option<InputFile> {
+    let [a, b, c, d, e, f, g, h, ..] = file.hash().0;
+    let is_large = file.is_stored() && file.size() >= FILE_BYTES_MIN;
+    is_large.then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), file.size()))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::artifact::{ArtifactFile, PathPattern};
+use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Rank, ValueView};
@@ -29,7 +29,7 @@ impl InputTracker {
 
     /// Everything a step saw beyond the run's initial values. If that is too large, only what no
     /// earlier record of this frame contains, or a long chain would repeat it at every step; a
-    /// single record then gets none of it. Files are included only if they match `input_patterns`.
+    /// single record then gets none of it. Artifacts are included if they may match `input_patterns`.
     pub fn inputs(
         &mut self,
         enclosing: &[ValueView],
@@ -47,9 +47,9 @@ impl InputTracker {
         let mut inputs = if is_within_budget { parameters } else { unemitted };
         if !input_patterns.is_empty() {
             let mut add = |name: &Arc<str>, _, value: &Value| {
-                let file = ArtifactFile::from_output(name, value);
+                let file = Artifact::from_output(name, value);
                 if file.is_some_and(|file| {
-                    input_patterns.iter().any(|pattern| pattern.matches(&file.path))
+                    input_patterns.iter().any(|pattern| file.may_match(pattern))
                 }) {
                     inputs.insert(name.clone(), value.clone());
                 }

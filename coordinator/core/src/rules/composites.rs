@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, SectionArgument};
 use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
-use dagmar_common::large_value;
 use dagmar_common::lease::OutputSource;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
+use dagmar_common::{artifact, large_value};
 
 use crate::query::scope;
 use crate::rules::node_end::{output_source_of, rank_of};
@@ -459,7 +459,8 @@ impl RunTurn<'_> {
             } else {
                 OutputSource::Variable
             };
-            result = result.with(name, rank_of(row.item + 1, source), value.clone());
+            let value = artifact::nest(name, value, &[rank]);
+            result = result.with(name, rank_of(row.item + 1, source), value);
         });
         result
     }

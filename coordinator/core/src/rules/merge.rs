@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use dagmar_common::artifact;
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
 use dagmar_common::scope::ValueView;
@@ -106,6 +107,7 @@ impl GroupRow {
         // The merged result can be dropped, because the item's trials hold its outputs.
         let result = std::mem::take(&mut self.ranges.get_mut(index).result);
         result.for_each(&mut |name, rank, value| {
+            let value = &artifact::nest(name, value, &[item, rank]);
             let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedValue {
                 values: String::new(),
                 last: value.clone(),

@@ -1,6 +1,7 @@
 //! Visibility of values.
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::artifact::{Artifact, ArtifactFile, ArtifactTree};
+use dagmar_common::data::TreeRef;
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, TrialStatus};
@@ -59,19 +60,34 @@ fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
         is_executable: false,
         is_stored: true,
     };
-    let files = |harness: &Harness, path: &str| {
-        let seen = harness.running[&harness.fence(path)].scope.files();
-        seen.into_values().collect::<Vec<_>>()
-    };
+    let files =
+        |harness: &Harness, path: &str| harness.running[&harness.fence(path)].scope.artifacts();
     for content in ["first", "second"] {
         assert_eq!(files(&harness, "a"), [], "a retry has the same inputs");
         let output = file(content).to_output();
         let failed = TrialStatus::Failed(ExitReason::Code(1));
         harness.finish(harness.fence("a"), failed, &[(&output.key, output.value.raw_json())]);
     }
-    assert_eq!(files(&harness, "h"), [file("second")]);
+    assert_eq!(files(&harness, "h"), [Artifact::File(file("second"))]);
     harness.succeed("h", &[]);
-    assert_eq!(files(&harness, "last"), [file("second")]);
+    assert_eq!(files(&harness, "last"), [Artifact::File(file("second"))]);
+}
+
+#[test]
+fn trees_of_a_map_keep_the_order_of_their_items_and_steps() {
+    let body = [task("first").next("second"), task("second")];
+    let steps = [map("m", "xs", &body).next("after"), task("after")];
+    let mut harness = Harness::new(4);
+    harness.submit(&graph(&steps), &[("xs", "[1, 2]")]);
+    for path in ["m.1.first", "m.1.second", "m.0.first", "m.0.second"] {
+        let hash = Digest::of(path.as_bytes());
+        let tree = TreeRef { root: hash, hash, files: 2, size: 2 };
+        let output = ArtifactTree { base: "out".into(), tree, is_stored: true }.to_output(hash);
+        harness.succeed(path, &[(&output.key, output.value.raw_json())]);
+    }
+    let seen = harness.running[&harness.fence("after")].scope.artifacts();
+    let expected = ["m.0.first", "m.0.second", "m.1.first", "m.1.second"];
+    assert!(seen.iter().map(Artifact::hash).eq(expected.map(|it| Digest::of(it.as_bytes()))));
 }
 
 #[track_caller]

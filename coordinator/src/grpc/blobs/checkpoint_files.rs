@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
+use dagmar_storage::tree::Tree;
 
 use super::ClusterBlobs;
 use crate::grpc::checkpoints;
@@ -38,7 +38,7 @@ impl ClusterBlobs {
             .filter_map(|checkpoint| checkpoint.key.zip(checkpoint.manifest))
         {
             // A record that points to anything but a listing would break every later deletion.
-            ArtifactFile::decode_list(&self.read(listing)?)?;
+            Tree::load_root(self, listing)?;
             self.runtime.block_on(self.share_checkpoint(run, listing))?;
             checkpoints::save(&self.store, key, run, 0, Some(listing))?;
         }

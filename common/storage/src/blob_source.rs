@@ -1,0 +1,42 @@
+//! Read access to blobs, wherever they are stored.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_common::data::BucketObject;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+
+pub trait BlobSource {
+    /// Opens a blob whose content has been verified.
+    fn open_blob(&self, blob: Digest) -> Result<File, Error>;
+
+    /// Announces blobs that will be opened, so that a remote source can fetch them together.
+    fn prefetch(&self, _blobs: &[Digest]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
+        let mut content = Vec::new();
+        let read = self.open_blob(blob)?.read_to_end(&mut content);
+        read.map(|_| content)
+            .map_err(|it| Error::storage("read", Path::new(&blob.to_string()), &it))
+    }
+
+    /// Writes objects of users' buckets to files. Only sources that may read such buckets do.
+    fn download(&self, downloads: &[Download]) -> Result<(), Error> {
+        let Some(Download { object, .. }) = downloads.first() else { return Ok(()) };
+        Err(Error::new(Code::NotFound, format!("{} is not in the catalog", object.url))
+            .with_detail("inputs in buckets are pinned, not copied"))
+    }
+}
+
+/// An object, and the file that receives it.
+#[derive(Clone, Debug)]
+pub struct Download {
+    pub object: Arc<BucketObject>,
+    pub size: u64,
+    pub to: PathBuf,
+}

@@ -1,0 +1,173 @@
+//! Reads the contents of files, whether they are packed or not.
+
+use std::cell::OnceCell;
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+
+use super::{PACKED_FILE_BYTES_MAX, format, invalid};
+use crate::{BlobSource, BlobStore};
+
+const OPEN_PACKS_MAX: usize = 32;
+
+/// Reads verified contents. It keeps recent packs open, since neighbouring files share them.
+pub struct ContentReader<'a> {
+    source: &'a dyn BlobSource,
+    packs: HashMap<Digest, Result<File, Error>>,
+}
+
+enum Opened {
+    Blob(File),
+    Bytes(Vec<u8>),
+}
+
+impl<'a> ContentReader<'a> {
+    pub fn new(source: &'a dyn BlobSource) -> Self {
+        ContentReader { source, packs: HashMap::new() }
+    }
+
+    /// Lets a remote source fetch the blobs of these files together.
+    pub fn prefetch<'f>(&self, files: impl Iterator<Item = &'f FileContent>) -> Result<(), Error> {
+        let mut blobs = HashSet::new();
+        blobs.extend(files.filter_map(FileContent::blob));
+        match self.source.prefetch(&Vec::from_iter(blobs)) {
+            // The files of a missing pack may exist on their own.
+            Err(error) if error.code == Code::NotFound => Ok(()),
+            fetched => fetched,
+        }
+    }
+
+    pub fn read(&mut self, content: &FileContent) -> Result<Vec<u8>, Error> {
+        match self.locate(content)? {
+            Opened::Bytes(bytes) => Ok(bytes),
+            Opened::Blob(mut file) => {
+                let mut bytes = Vec::new();
+                file.read_to_end(&mut bytes).map(|_| bytes).map_err(read_error(content.hash))
+            }
+        }
+    }
+
+    /// Opens a file that holds exactly this content.
+    pub fn open(&mut self, content: &FileContent) -> Result<File, Error> {
+        let in_memory = |bytes: &[u8]| {
+            let mut file = tempfile::tempfile()?;
+            file.write_all(bytes)?;
+            file.rewind().map(|()| file)
+        };
+        match self.locate(content)? {
+            Opened::Blob(file) => Ok(file),
+            Opened::Bytes(bytes) => in_memory(&bytes).map_err(read_error(content.hash)),
+        }
+    }
+
+    /// Writes the content to a file, as a reflink where the file system supports it. `path` is
+    /// used in error messages.
+    pub fn copy(&mut self, content: &FileContent, mut to: &File, path: &Path) -> Result<(), Error> {
+        let written = match self.locate(content)? {
+            Opened::Blob(mut file) => io::copy(&mut file, &mut to).map(drop),
+            Opened::Bytes(bytes) => to.write_all(&bytes),
+        };
+        written.map_err(|error| Error::storage("write", path, &error))
+    }
+
+    fn locate(&mut self, content: &FileContent) -> Result<Opened, Error> {
+        let FileContent { hash, size, .. } = *content;
+        let (pack, offset) = match &content.location {
+            FileLocation::Packed { pack, offset } => (pack.blob, *offset),
+            FileLocation::Blob => return self.open_blob(content),
+            FileLocation::Unstored if size == 0 => return Ok(Opened::Bytes(Vec::new())),
+            FileLocation::Unstored => {
+                return Err(Error::new(Code::NotFound, format!("file {hash:.12} is unavailable"))
+                    .with_detail(HASH_ONLY));
+            }
+            FileLocation::Bucket(object) => {
+                return Err(Error::new(
+                    Code::NotFound,
+                    format!("{} is not in the catalog", object.url),
+                )
+                .with_detail("inputs in buckets are pinned, not copied"));
+            }
+        };
+        if self.packs.len() >= OPEN_PACKS_MAX && !self.packs.contains_key(&pack) {
+            self.packs.clear();
+        }
+        let file = match self.packs.entry(pack).or_insert_with(|| self.source.open_blob(pack)) {
+            Ok(file) => file,
+            Err(error) => {
+                let error = error.clone();
+                let own = (error.code == Code::NotFound).then(|| self.open_blob(content).ok());
+                return own.flatten().ok_or(error);
+            }
+        };
+        // A listing could claim any hash for any part of a pack.
+        let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
+        match file.read_exact_at(&mut bytes, offset.into()) {
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                Err(read_error(pack)(error))
+            }
+            Ok(()) if bytes.len() as u64 == size && Digest::of(&bytes) == hash => {
+                Ok(Opened::Bytes(bytes))
+            }
+            _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),
+        }
+    }
+
+    fn open_blob(&self, content: &FileContent) -> Result<Opened, Error> {
+        let file = self.source.open_blob(content.hash)?;
+        if file.metadata().map_err(read_error(content.hash))?.len() != content.size {
+            return Err(invalid(format!("file {} has the wrong size", content.hash)));
+        }
+        Ok(Opened::Blob(file))
+    }
+}
+
+pub(super) const HASH_ONLY: &str =
+    "the step that produced it has `store_copy: false`, so only its hash was recorded";
+
+fn read_error(blob: Digest) -> impl Fn(io::Error) -> Error {
+    move |error| Error::storage("read", Path::new(&blob.to_string()), &error)
+}
+
+/// Finds files in a local store by their hash alone, to decide whether a file with this content may
+/// be overwritten. The first search for a packed file reads all listings of the store.
+pub struct StoredContents<'a> {
+    store: &'a BlobStore,
+    packed: OnceCell<HashMap<Digest, FileContent>>,
+}
+
+impl<'a> StoredContents<'a> {
+    pub fn new(store: &'a BlobStore) -> Self {
+        StoredContents { store, packed: OnceCell::new() }
+    }
+
+    /// Whether the store has an intact copy of this content.
+    pub fn holds(&self, hash: Digest) -> bool {
+        hash == Digest::of(b"")
+            || self.store.read(hash).is_ok()
+            || self.packed(hash).is_some_and(|it| ContentReader::new(self.store).read(it).is_ok())
+    }
+
+    /// The place of this content in a pack.
+    pub fn packed(&self, hash: Digest) -> Option<&FileContent> {
+        self.packed.get_or_init(|| self.index()).get(&hash)
+    }
+
+    fn index(&self) -> HashMap<Digest, FileContent> {
+        let is_node = |blob: &Digest| {
+            let mut start = [0; 6];
+            let read =
+                File::open(self.store.path(*blob)).and_then(|mut it| it.read_exact(&mut start));
+            read.is_ok() && format::is_node_header(&start)
+        };
+        let nodes = self.store.list().unwrap_or_default().into_iter().filter(is_node);
+        let files = nodes.flat_map(|blob| format::files_in_leaf(self.store, blob));
+        let packed = files.filter(|file| matches!(file.location, FileLocation::Packed { .. }));
+        packed.map(|file| (file.hash, file)).collect()
+    }
+}

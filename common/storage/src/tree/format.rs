@@ -1,0 +1,243 @@
+//! The stored listing of a tree: one leaf, or a branch over several.
+//!
+//! A leaf ends where the hash of a path says so. A change to one file therefore changes one leaf,
+//! and the others are neither stored nor transferred again.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::data::{BucketObject, FileContent, FileLocation, Pack};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+
+use super::{Entry, EntryKind, Validator, invalid};
+use crate::references::BlobUse;
+use crate::{BlobSource, regular_file};
+
+const VERSION: u16 = 1;
+const LEAF_ENTRIES_MIN: usize = 256;
+/// After the minimum, one path in this many ends a leaf.
+const LEAF_BOUNDARY_ODDS: u16 = 1_024;
+const LEAF_ENTRIES_MAX: usize = 4_096;
+/// More than the largest leaf or branch of a valid tree.
+const NODE_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Encode, Decode)]
+enum Node {
+    Leaf(Leaf),
+    /// The first path and the blob of each leaf.
+    Branch(Vec<(Vec<u8>, Digest)>),
+}
+
+#[derive(Default, Encode, Decode)]
+struct Leaf {
+    packs: Vec<Pack>,
+    entries: Vec<(Vec<u8>, StoredKind)>,
+}
+
+#[derive(Encode, Decode)]
+enum StoredKind {
+    File { hash: Digest, size: u64, is_executable: bool, location: StoredLocation },
+    Link(Vec<u8>),
+    EmptyDir,
+}
+
+#[derive(Encode, Decode)]
+enum StoredLocation {
+    Blob,
+    /// `pack` is an index into the packs of the leaf.
+    Packed {
+        pack: u32,
+        offset: u32,
+    },
+    Bucket(Box<BucketObject>),
+    Unstored,
+}
+
+/// Passes the nodes of a listing to `store`, and returns its result for the root.
+pub(super) fn encode(
+    entries: &[Entry],
+    store: &mut dyn FnMut(Vec<u8>) -> Result<Digest, Error>,
+) -> Result<Digest, Error> {
+    let mut store_node = |node: Node| {
+        let mut body = Vec::new();
+        encoding::encode_into(&node, &mut body);
+        store(envelope::seal(EnvelopeKind::TreeNode, VERSION, &body))
+    };
+    if first_leaf_length(entries) == entries.len() {
+        return store_node(Node::Leaf(Leaf::of(entries)));
+    }
+    let (mut leaves, mut rest) = (Vec::new(), entries);
+    while let Some(first) = rest.first() {
+        let (leaf, after) = rest.split_at(first_leaf_length(rest));
+        leaves.push((bytes_of(&first.path).to_vec(), store_node(Node::Leaf(Leaf::of(leaf)))?));
+        rest = after;
+    }
+    store_node(Node::Branch(leaves))
+}
+
+fn first_leaf_length(entries: &[Entry]) -> usize {
+    let is_boundary = |entry: &Entry| {
+        let [low, high, ..] = Digest::of(bytes_of(&entry.path)).0;
+        u16::from_le_bytes([low, high]).is_multiple_of(LEAF_BOUNDARY_ODDS)
+    };
+    let longest = entries.len().min(LEAF_ENTRIES_MAX);
+    (LEAF_ENTRIES_MIN..longest).find(|index| is_boundary(&entries[*index])).unwrap_or(longest)
+}
+
+/// Visits the entries at, above or below `path` in order. It loads one leaf at a time, and only the
+/// leaves that can have such entries.
+pub fn for_each_entry(
+    source: &dyn BlobSource,
+    root: Digest,
+    path: &Path,
+    visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
+) -> Result<(), Error> {
+    for_each_in_nodes(source, root, path, &mut |_| {}, visit)
+}
+
+/// Visits the blobs that a tree keeps alive, some more than once: its listing, its packs, and the
+/// hash of each stored file. A packed file need not exist as a blob of its own.
+pub fn visit_blobs(
+    source: &dyn BlobSource,
+    root: Digest,
+    visit: &mut dyn FnMut(BlobUse),
+) -> Result<(), Error> {
+    visit(BlobUse::Whole(root));
+    let mut leaves = Vec::new();
+    let visited = for_each_in_nodes(
+        source,
+        root,
+        Path::new(""),
+        &mut |leaf| leaves.push(leaf),
+        &mut |entry| {
+            entry.content().and_then(BlobUse::of).into_iter().for_each(&mut *visit);
+            Ok(())
+        },
+    );
+    leaves.into_iter().map(BlobUse::Whole).for_each(visit);
+    visited
+}
+
+fn for_each_in_nodes(
+    source: &dyn BlobSource,
+    root: Digest,
+    path: &Path,
+    on_leaf: &mut dyn FnMut(Digest),
+    visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut validator = Validator::default();
+    let mut visit_leaf = |leaf: Leaf| {
+        leaf.into_entries().try_for_each(|entry| {
+            let entry = entry?;
+            validator.check(&entry)?;
+            let is_related = entry.path.starts_with(path) || path.starts_with(&entry.path);
+            if is_related { visit(entry) } else { Ok(()) }
+        })
+    };
+    let leaves = match read_node(source, root)? {
+        Node::Leaf(leaf) => return visit_leaf(leaf),
+        Node::Branch(leaves) => leaves,
+    };
+    let is_needed = |index: &usize| {
+        let (first, next) = (path_of(&leaves[*index].0), leaves.get(index + 1));
+        let contains = |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
+        first.starts_with(path) || path.ancestors().any(contains)
+    };
+    let needed: Vec<Digest> = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1).collect();
+    needed.iter().copied().for_each(on_leaf);
+    source.prefetch(&needed)?;
+    needed.into_iter().try_for_each(|blob| match read_node(source, blob)? {
+        Node::Leaf(leaf) if !leaf.entries.is_empty() => visit_leaf(leaf),
+        _ => Err(invalid(format!("blob {blob} is not a part of a listing"))),
+    })
+}
+
+fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
+    let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
+    let bytes = regular_file::read(source.open_blob(blob)?, NODE_BYTES_MAX);
+    let bytes = bytes.map_err(|error| malformed(&error))?;
+    let opened = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes);
+    encoding::decode(opened.map_err(|error| malformed(&error))?.1).map_err(|it| malformed(&it))
+}
+
+/// The files of a blob that is a leaf; none for any other blob.
+pub(super) fn files_in_leaf(source: &dyn BlobSource, blob: Digest) -> Vec<FileContent> {
+    let Ok(Node::Leaf(leaf)) = read_node(source, blob) else { return Vec::new() };
+    leaf.into_entries().filter_map(|entry| entry.ok()?.content().cloned()).collect()
+}
+
+/// Whether a blob that starts with these bytes is a part of a listing.
+pub(super) fn is_node_header(start: &[u8; 6]) -> bool {
+    start[..4] == envelope::MAGIC && start[4..] == (EnvelopeKind::TreeNode as u16).to_le_bytes()
+}
+
+impl Leaf {
+    fn of(entries: &[Entry]) -> Leaf {
+        let (mut leaf, mut indices) = (Leaf::default(), HashMap::new());
+        for Entry { path, kind } in entries {
+            let kind = match kind {
+                EntryKind::File(FileContent { hash, size, is_executable, location }) => {
+                    let location = match location {
+                        FileLocation::Blob => StoredLocation::Blob,
+                        FileLocation::Packed { pack, offset } => {
+                            let pack = *indices.entry(**pack).or_insert_with(|| {
+                                leaf.packs.push(**pack);
+                                leaf.packs.len() as u32 - 1
+                            });
+                            StoredLocation::Packed { pack, offset: *offset }
+                        }
+                        FileLocation::Bucket(object) => {
+                            StoredLocation::Bucket(Box::new((**object).clone()))
+                        }
+                        FileLocation::Unstored => StoredLocation::Unstored,
+                    };
+                    let (hash, size, is_executable) = (*hash, *size, *is_executable);
+                    StoredKind::File { hash, size, is_executable, location }
+                }
+                EntryKind::Link(target) => StoredKind::Link(bytes_of(target).to_vec()),
+                EntryKind::EmptyDir => StoredKind::EmptyDir,
+            };
+            leaf.entries.push((bytes_of(path).to_vec(), kind));
+        }
+        leaf
+    }
+
+    fn into_entries(self) -> impl Iterator<Item = Result<Entry, Error>> {
+        let packs: Vec<Arc<Pack>> = self.packs.into_iter().map(Arc::new).collect();
+        self.entries.into_iter().map(move |(path, kind)| {
+            let kind = match kind {
+                StoredKind::File { hash, size, is_executable, location } => {
+                    let location = match location {
+                        StoredLocation::Blob => FileLocation::Blob,
+                        StoredLocation::Packed { pack, offset } => {
+                            let unknown = || invalid("a file is in an unknown pack".to_owned());
+                            let pack = packs.get(pack as usize).ok_or_else(unknown)?.clone();
+                            FileLocation::Packed { pack, offset }
+                        }
+                        StoredLocation::Bucket(object) => FileLocation::Bucket(object.into()),
+                        StoredLocation::Unstored => FileLocation::Unstored,
+                    };
+                    EntryKind::File(FileContent { hash, size, is_executable, location })
+                }
+                StoredKind::Link(target) => EntryKind::Link(path_of(&target).into()),
+                StoredKind::EmptyDir => EntryKind::EmptyDir,
+            };
+            Ok(Entry { path: path_of(&path).into(), kind })
+        })
+    }
+}
+
+fn bytes_of(path: &Path) -> &[u8] {
+    path.as_os_str().as_bytes()
+}
+
+fn path_of(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}

@@ -1,0 +1,289 @@
+//! Trees: directories as values (decision 0053).
+//!
+//! A tree lists files, links and empty directories in the order of their paths. Large files are
+//! blobs of their own, and small ones are concatenated into packs. The listing is stored in blobs
+//! too, so one [`TreeRef`] names all of it.
+//!
+//! Trees come from submissions and from steps. Every way to build or load one therefore checks that
+//! no path and no link leaves it.
+
+mod contents;
+mod format;
+mod overlay;
+#[cfg(test)]
+mod tests;
+mod unpack;
+mod walk;
+mod write;
+
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+pub use contents::{ContentReader, StoredContents};
+use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path, is_plain_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
+pub use format::{for_each_entry, visit_blobs};
+pub use overlay::{overlay, select};
+use sha2::{Digest as _, Sha256};
+pub use unpack::{Existing, Unpacker};
+pub use walk::{Found, Unsupported, Walk};
+pub use write::{BlobSink, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter};
+
+use crate::BlobSource;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tree {
+    entries: Vec<Entry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Relative to the tree.
+    pub path: Box<Path>,
+    pub kind: EntryKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EntryKind {
+    File(FileContent),
+    /// A symbolic link, with a target inside the tree.
+    Link(Box<Path>),
+    /// Other directories are implied by the paths of their entries.
+    EmptyDir,
+}
+
+impl Entry {
+    pub fn file(path: impl Into<PathBuf>, content: FileContent) -> Entry {
+        Entry { path: path.into().into(), kind: EntryKind::File(content) }
+    }
+
+    pub fn content(&self) -> Option<&FileContent> {
+        match &self.kind {
+            EntryKind::File(content) => Some(content),
+            EntryKind::Link(_) | EntryKind::EmptyDir => None,
+        }
+    }
+}
+
+impl Tree {
+    /// Sorts and validates entries.
+    pub fn new(mut entries: Vec<Entry>) -> Result<Tree, Error> {
+        entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        let mut validator = Validator::default();
+        entries.iter().try_for_each(|entry| validator.check(entry))?;
+        Ok(Tree { entries })
+    }
+
+    /// Loads the tree whose listing is the blob `root`.
+    pub fn load_root(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
+        let mut entries = Vec::new();
+        for_each_entry(source, root, Path::new(""), &mut |entry| {
+            entries.push(entry);
+            Ok(())
+        })?;
+        Ok(Tree { entries })
+    }
+
+    /// Loads a tree, and checks that it is what the reference claims.
+    pub fn load(source: &dyn BlobSource, reference: &TreeRef) -> Result<Tree, Error> {
+        let tree = Tree::load_root(source, reference.root)?;
+        if tree.reference(reference.root) != *reference {
+            return Err(invalid("its listing does not match its hash".to_owned()));
+        }
+        Ok(tree)
+    }
+
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    pub fn into_entries(self) -> Vec<Entry> {
+        self.entries
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = (&Path, &FileContent)> {
+        self.entries.iter().filter_map(|entry| Some((&*entry.path, entry.content()?)))
+    }
+
+    pub fn get(&self, path: &Path) -> Option<&Entry> {
+        let index = self.entries.binary_search_by(|entry| (*entry.path).cmp(path)).ok()?;
+        Some(&self.entries[index])
+    }
+
+    /// The entries at or below a path.
+    pub fn below(&self, path: &Path) -> &[Entry] {
+        let rest = &self.entries[self.entries.partition_point(|entry| *entry.path < *path)..];
+        &rest[..rest.partition_point(|entry| entry.path.starts_with(path))]
+    }
+
+    /// The content of the file at `path`, after following links.
+    pub fn resolve_file(&self, path: &Path) -> Option<&FileContent> {
+        self.get(&self.follow_links(path)?)?.content()
+    }
+
+    /// The path without links. None if links form a loop.
+    fn follow_links(&self, path: &Path) -> Option<PathBuf> {
+        /// As in Linux.
+        const LINKS_MAX: usize = 40;
+        let mut path = path.to_owned();
+        for _ in 0..LINKS_MAX {
+            let link = path.ancestors().find_map(|ancestor| match &self.get(ancestor)?.kind {
+                EntryKind::Link(target) => Some((ancestor, target)),
+                _ => None,
+            });
+            let Some((link, target)) = link else { return Some(path) };
+            let mut resolved = link.parent()?.to_owned();
+            for component in target.components().chain(path.strip_prefix(link).ok()?.components()) {
+                match component {
+                    Component::ParentDir => _ = resolved.pop(),
+                    Component::Normal(name) => resolved.push(name),
+                    _ => {}
+                }
+            }
+            path = resolved;
+        }
+        None
+    }
+
+    /// The total size of the files.
+    pub fn size(&self) -> u64 {
+        self.files().fold(0, |sum, (_, content)| sum.saturating_add(content.size))
+    }
+
+    /// The blobs that hold the contents of the files.
+    pub fn content_blobs(&self) -> BTreeSet<Digest> {
+        let mut blobs = BTreeSet::new();
+        blobs.extend(self.files().filter_map(|(_, content)| content.blob()));
+        blobs
+    }
+
+    /// The hash of names and contents, without their locations.
+    pub fn hash(&self) -> Digest {
+        let mut hash = Sha256::new();
+        for Entry { path, kind } in &self.entries {
+            hash.update(path.as_os_str().as_bytes());
+            match kind {
+                EntryKind::File(content) => {
+                    hash.update(if content.is_executable { b"\0x" } else { b"\0f" });
+                    hash.update(content.size.to_le_bytes());
+                    hash.update(content.hash.0);
+                }
+                EntryKind::Link(target) => {
+                    hash.update(b"\0l");
+                    hash.update(target.as_os_str().as_bytes());
+                    hash.update(b"\0");
+                }
+                EntryKind::EmptyDir => hash.update(b"\0d"),
+            }
+        }
+        Digest(hash.finalize().into())
+    }
+
+    /// The hash of the paths alone, and of which are directories.
+    pub fn paths_hash(&self) -> Digest {
+        let mut hash = Sha256::new();
+        for Entry { path, kind } in &self.entries {
+            hash.update(path.as_os_str().as_bytes());
+            hash.update([0, u8::from(*kind == EntryKind::EmptyDir)]);
+        }
+        Digest(hash.finalize().into())
+    }
+
+    /// Stores the listing of a tree whose contents are stored already, or are in a bucket.
+    pub fn store_listing(self, sink: &mut dyn BlobSink) -> Result<StoredTree, Error> {
+        let mut blobs = self.content_blobs();
+        let root = format::encode(&self.entries, &mut |bytes| {
+            let blob = Digest::of(&bytes);
+            blobs.insert(blob);
+            sink.put_bytes(blob, bytes).map(|()| blob)
+        })?;
+        Ok(StoredTree { reference: self.reference(root), tree: self, blobs })
+    }
+
+    fn reference(&self, root: Digest) -> TreeRef {
+        TreeRef { root, hash: self.hash(), files: self.files().count() as u64, size: self.size() }
+    }
+}
+
+/// Checks the entries of a tree one by one, in their order.
+#[derive(Default)]
+struct Validator {
+    previous: Option<PathBuf>,
+    entries: usize,
+    name_bytes: usize,
+}
+
+impl Validator {
+    fn check(&mut self, Entry { path, kind }: &Entry) -> Result<(), Error> {
+        let reject = |reason: &str| Err(invalid(format!("`{}` {reason}", display_path(path))));
+        if !is_plain_path(path) {
+            return reject("is not a plain relative path");
+        }
+        // A path sorts directly before its descendants. Without this check, a file could be written
+        // through a link.
+        if self.previous.as_ref().is_some_and(|it| **path < **it || path.starts_with(it)) {
+            return reject("is out of order, repeated, or below a file or link");
+        }
+        self.name_bytes += path.as_os_str().len();
+        match kind {
+            EntryKind::Link(target) if !stays_inside(path, target) => {
+                return reject("is a link that points outside the directory");
+            }
+            EntryKind::Link(target) => self.name_bytes += target.as_os_str().len(),
+            EntryKind::File(FileContent { location: FileLocation::Bucket(object), .. }) => {
+                let texts = [Some(&object.url), object.e_tag.as_ref(), object.version.as_ref()];
+                self.name_bytes += texts.into_iter().flatten().map(String::len).sum::<usize>();
+            }
+            EntryKind::File(_) | EntryKind::EmptyDir => {}
+        }
+        self.entries += 1;
+        if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
+            return Err(too_large());
+        }
+        path.as_ref().clone_into(self.previous.get_or_insert_default());
+        Ok(())
+    }
+}
+
+/// Whether a link points inside its directory tree. `..` is allowed only at the start, because
+/// after a name its meaning depends on whether that name is a link.
+pub fn stays_inside(link: &Path, target: &Path) -> bool {
+    let depth = link.components().count().saturating_sub(1);
+    let mut components = target.components().filter(|it| *it != Component::CurDir).peekable();
+    let mut up = 0;
+    while components.next_if_eq(&Component::ParentDir).is_some() {
+        up += 1;
+    }
+    let bytes = target.as_os_str().as_bytes();
+    up <= depth
+        && components.all(|component| matches!(component, Component::Normal(_)))
+        && bytes.len() <= TREE_PATH_BYTES_MAX
+        && !bytes.contains(&0)
+}
+
+fn invalid(reason: String) -> Error {
+    Error::new(Code::BadProject, "invalid directory in the catalog").with_detail(reason)
+}
+
+/// The error for a directory beyond the limits of a tree.
+pub fn too_large() -> Error {
+    Error::new(Code::BadProject, "the directory has too many files")
+        .with_detail(format!(
+            "the limit is {TREE_ENTRIES_MAX} entries, with {} MiB of names",
+            TREE_NAMES_BYTES_MAX >> 20
+        ))
+        .with_help("split it into several directories")
+}
+
+/// The error for a path that leaves the directory of a step through a link.
+pub fn escapes_directory(path: &Path) -> Error {
+    let message = format!("`{}` is outside the working directory", display_path(path));
+    Error::new(Code::BadProject, message).with_detail("the path follows a symbolic link")
+}

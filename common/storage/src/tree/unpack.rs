@@ -1,0 +1,231 @@
+//! Writes the entries of a tree into a directory.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use dagmar_common::data::{FileContent, FileLocation, display_path};
+use dagmar_common::error::{Code, Error};
+
+use super::contents::HASH_ONLY;
+use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, stays_inside};
+use crate::files::{AtomicFile, Durability};
+use crate::{BlobSource, Download, hash, regular_file};
+
+/// Objects of buckets that are requested together.
+const DOWNLOAD_BATCH: usize = 10_000;
+
+/// What happens to a path that exists with other content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    /// It is an error.
+    Keep,
+    /// Files and links are replaced atomically. A conflict with a directory is an error.
+    ReplaceFiles,
+    /// Whatever is in the way is removed. Only for a directory that nobody else uses.
+    ReplaceAll,
+}
+
+/// Nothing is written outside the directory, whatever links it contains.
+#[derive(Clone, Copy)]
+pub struct Unpacker<'a> {
+    pub source: &'a dyn BlobSource,
+    pub existing: Existing,
+    /// The modification time of written files; by default the present.
+    pub modified: Option<SystemTime>,
+}
+
+impl<'a> Unpacker<'a> {
+    pub fn new(source: &'a dyn BlobSource, existing: Existing) -> Self {
+        Unpacker { source, existing, modified: None }
+    }
+
+    pub fn unpack(&self, tree: &Tree, into: &Path) -> Result<(), Error> {
+        crate::files::create_dir_all(into)?;
+        let root = into.canonicalize().map_err(|error| Error::storage("find", into, &error))?;
+        let reader = ContentReader::new(self.source);
+        reader.prefetch(tree.files().map(|(_, content)| content))?;
+        let mut job = Job { options: *self, root, reader, dir: None, downloads: Vec::new() };
+        tree.entries().iter().try_for_each(|entry| job.write(entry))?;
+        job.download()
+    }
+}
+
+struct Job<'a> {
+    options: Unpacker<'a>,
+    /// Canonical.
+    root: PathBuf,
+    reader: ContentReader<'a>,
+    /// The last directory: its path in the tree, and without links relative to `root`.
+    dir: Option<(PathBuf, PathBuf)>,
+    downloads: Vec<Download>,
+}
+
+impl Job<'_> {
+    fn write(&mut self, Entry { path, kind }: &Entry) -> Result<(), Error> {
+        let (parent, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
+        match kind {
+            EntryKind::EmptyDir => self.make_dir(path, path).map(drop),
+            EntryKind::File(content) => {
+                let real = self.make_dir(parent, path)?.join(name);
+                self.write_file(path, &self.root.join(real), content)
+            }
+            EntryKind::Link(target) => {
+                // Behind another link, this one may be less deep than its name.
+                let real = self.make_dir(parent, path)?.join(name);
+                if !stays_inside(&real, target) {
+                    return Err(escapes_directory(path));
+                }
+                self.write_link(path, &self.root.join(real), target)
+            }
+        }
+    }
+
+    /// Creates a directory, and returns its path without links. `entry` is named in errors.
+    fn make_dir(&mut self, dir: &Path, entry: &Path) -> Result<PathBuf, Error> {
+        let (mut real, rest) = match &self.dir {
+            Some((last, real)) if last == dir => return Ok(real.clone()),
+            Some((last, real)) if dir.starts_with(last) => (real.clone(), last.iter().count()),
+            _ => (PathBuf::new(), 0),
+        };
+        for name in dir.iter().skip(rest) {
+            real.push(name);
+            let path = self.root.join(&real);
+            let to_error = |error| Error::storage("make", &path, &error);
+            match fs::create_dir(&path) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                created => {
+                    created.map_err(to_error)?;
+                    continue;
+                }
+            }
+            if !path.is_dir() {
+                self.remove_obstacle(entry, &path, Existing::ReplaceAll)?;
+                fs::create_dir(&path).map_err(to_error)?;
+            } else if path.is_symlink() {
+                let target = path.canonicalize().map_err(to_error)?;
+                let inside =
+                    target.strip_prefix(&self.root).map_err(|_| escapes_directory(entry))?;
+                real = inside.to_owned();
+            }
+        }
+        self.dir = Some((dir.to_owned(), real.clone()));
+        Ok(real)
+    }
+
+    fn write_file(&mut self, name: &Path, path: &Path, content: &FileContent) -> Result<(), Error> {
+        let to_error = |error| Error::storage("write", path, &error);
+        let is_private = self.options.existing == Existing::ReplaceAll;
+        let found = if is_private && content.is_available() {
+            None
+        } else {
+            fs::symlink_metadata(path).ok()
+        };
+        if found.as_ref().is_some_and(|found| has_content(path, found, content)) {
+            return Ok(());
+        }
+        if !content.is_available() {
+            let message = format!("artifact `{}` is unavailable", display_path(name));
+            return Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY));
+        }
+        if let Some(found) = found {
+            self.check(
+                name,
+                path,
+                if found.is_dir() { Existing::ReplaceAll } else { Existing::ReplaceFiles },
+            )?;
+        }
+        if is_private {
+            let mode = if content.is_executable { 0o777 } else { 0o666 };
+            let create = || File::options().write(true).create_new(true).mode(mode).open(path);
+            let file = match create() {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                    self.remove_obstacle(name, path, Existing::ReplaceAll)?;
+                    create()
+                }
+                created => created,
+            };
+            return self.fill(&file.map_err(to_error)?, path, content, true);
+        }
+        // A concurrent reader must never see a partial file.
+        let file = AtomicFile::create(path).map_err(to_error)?;
+        self.fill(file.as_file(), file.temp_path(), content, false)?;
+        if content.is_executable {
+            file.as_file().set_permissions(Permissions::from_mode(0o755)).map_err(to_error)?;
+        }
+        file.commit(Durability::None).map(drop).map_err(to_error)
+    }
+
+    fn fill(
+        &mut self,
+        file: &File,
+        path: &Path,
+        content: &FileContent,
+        may_defer: bool,
+    ) -> Result<(), Error> {
+        if let FileLocation::Bucket(object) = &content.location {
+            let (object, size) = (object.clone(), content.size);
+            self.downloads.push(Download { object, size, to: path.to_owned() });
+            let is_due = !may_defer || self.downloads.len() == DOWNLOAD_BATCH;
+            return if is_due { self.download() } else { Ok(()) };
+        }
+        self.reader.copy(content, file, path)?;
+        let modified = self.options.modified.map_or(Ok(()), |time| file.set_modified(time));
+        modified.map_err(|error| Error::storage("write", path, &error))
+    }
+
+    fn download(&mut self) -> Result<(), Error> {
+        let downloads = std::mem::take(&mut self.downloads);
+        if downloads.is_empty() { Ok(()) } else { self.options.source.download(&downloads) }
+    }
+
+    fn write_link(&mut self, name: &Path, path: &Path, target: &Path) -> Result<(), Error> {
+        if fs::read_link(path).is_ok_and(|found| found == target) {
+            return Ok(());
+        }
+        if let Ok(found) = fs::symlink_metadata(path) {
+            let needed = if found.is_dir() { Existing::ReplaceAll } else { Existing::ReplaceFiles };
+            self.remove_obstacle(name, path, needed)?;
+        }
+        symlink(target, path).map_err(|error| Error::storage("write", path, &error))
+    }
+
+    fn remove_obstacle(&mut self, name: &Path, path: &Path, needed: Existing) -> Result<(), Error> {
+        self.check(name, path, needed)?;
+        // Deferred downloads and the last directory may be inside it.
+        self.download()?;
+        self.dir = None;
+        let remove = || -> io::Result<()> {
+            if fs::symlink_metadata(path)?.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            }
+        };
+        remove().map_err(|error| Error::storage("remove", path, &error))
+    }
+
+    /// Fails unless the options allow replacing what is at `path`.
+    fn check(&self, name: &Path, path: &Path, needed: Existing) -> Result<(), Error> {
+        let reason = match (self.options.existing, needed) {
+            (Existing::ReplaceAll, _) | (Existing::ReplaceFiles, Existing::ReplaceFiles) => {
+                return Ok(());
+            }
+            (_, Existing::ReplaceAll) => "one is a file and the other is a directory",
+            (_, _) => "the existing file has different content",
+        };
+        let message =
+            format!("cannot write `{}`: it conflicts with {}", display_path(name), path.display());
+        Err(Error::new(Code::BadProject, message)
+            .with_detail(reason)
+            .with_help("renaming one of them, or removing the existing path"))
+    }
+}
+
+fn has_content(path: &Path, found: &fs::Metadata, content: &FileContent) -> bool {
+    found.is_file()
+        && found.len() == content.size
+        && regular_file::open(path).and_then(hash).is_ok_and(|found| found == content.hash)
+}

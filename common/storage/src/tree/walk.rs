@@ -1,0 +1,206 @@
+//! Lists a directory on disk in the order of a tree.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, FileType};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::data::display_path;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::limits::TREE_ENTRIES_MAX;
+
+use super::{escapes_directory, stays_inside, too_large};
+
+/// An iterator over paths relative to a directory.
+///
+/// A relative link that stays inside the directory is reported as a link. Any other link is
+/// replaced by what it points to, if that is allowed, so that the tree is self-contained.
+pub struct Walk {
+    root: PathBuf,
+    /// Names that are skipped at every level.
+    pub excluded: &'static [&'static str],
+    /// Decides by its canonical path whether the target of a link may be read.
+    pub may_follow: Box<dyn Fn(&Path) -> bool>,
+    /// Deeper paths are skipped.
+    pub max_depth: usize,
+    /// None before the first call.
+    open: Option<Vec<OpenDir>>,
+}
+
+struct OpenDir {
+    path: PathBuf,
+    /// The entries that were not reported yet, in reverse order.
+    entries: Vec<(OsString, FileType)>,
+    /// The innermost followed link on the path. Links below it cannot point above it.
+    followed: PathBuf,
+    /// The target of that link, if this directory is it.
+    target: Option<PathBuf>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Found {
+    File,
+    Link(PathBuf),
+    EmptyDir,
+    Unsupported(Unsupported),
+}
+
+/// Why a tree cannot hold a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unsupported {
+    /// A pipe, a socket or a device.
+    Special,
+    /// A link that leaves the directory and has no target.
+    Dangling,
+    /// A link to something that may not be read.
+    Escaping,
+    /// A link to a directory that contains the link.
+    Cyclic,
+}
+
+impl Unsupported {
+    pub fn error(self, path: &Path) -> Error {
+        let (what, help) = match self {
+            Unsupported::Escaping => return escapes_directory(path),
+            Unsupported::Special => (
+                "is a pipe, socket or device, not a regular file",
+                "write the data to a regular file",
+            ),
+            Unsupported::Dangling => ("is a link to a file that does not exist", "remove the link"),
+            Unsupported::Cyclic => ("is a link to a directory that contains it", "remove the link"),
+        };
+        Error::new(Code::BadProject, format!("`{}` {what}", display_path(path))).with_help(help)
+    }
+}
+
+impl Walk {
+    /// A walk that skips nothing, and follows no link.
+    pub fn new(root: &Path) -> Walk {
+        let root = root.to_owned();
+        Walk {
+            root,
+            excluded: &[],
+            may_follow: Box::new(|_| false),
+            max_depth: usize::MAX,
+            open: None,
+        }
+    }
+
+    fn advance(&mut self, open: &mut Vec<OpenDir>) -> Result<Option<(PathBuf, Found)>, Error> {
+        while let Some(parent) = open.last_mut() {
+            let Some((name, kind)) = parent.entries.pop() else {
+                open.pop();
+                continue;
+            };
+            let (path, followed) = (parent.path.join(name), parent.followed.clone());
+            let found = if kind.is_file() {
+                Ok(Some(Found::File))
+            } else if kind.is_dir() {
+                self.enter(open, &path, followed, None)
+            } else if kind.is_symlink() {
+                self.visit_link(open, &path, &followed)
+            } else {
+                Ok(Some(Found::Unsupported(Unsupported::Special)))
+            };
+            match found {
+                Ok(Some(found)) => return Ok(Some((path, found))),
+                Ok(None) => {}
+                // It was removed in the meantime.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(self.error(&path, &error)),
+            }
+        }
+        Ok(None)
+    }
+
+    fn visit_link(
+        &self,
+        open: &mut Vec<OpenDir>,
+        path: &Path,
+        followed: &Path,
+    ) -> io::Result<Option<Found>> {
+        let location = self.root.join(path);
+        let target = fs::read_link(&location)?;
+        if stays_inside(path.strip_prefix(followed).unwrap_or(path), &target) {
+            return Ok(Some(Found::Link(target)));
+        }
+        let unsupported = |reason| Ok(Some(Found::Unsupported(reason)));
+        let target = match location.canonicalize() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return unsupported(Unsupported::Dangling);
+            }
+            target => target?,
+        };
+        if !(self.may_follow)(&target) {
+            return unsupported(Unsupported::Escaping);
+        }
+        let metadata = fs::metadata(&target)?;
+        if metadata.is_file() {
+            return Ok(Some(Found::File));
+        }
+        if !metadata.is_dir() {
+            return unsupported(Unsupported::Special);
+        }
+        let parent = location.parent().unwrap_or(&self.root).canonicalize()?;
+        if parent.starts_with(&target)
+            || open.iter().any(|dir| dir.target.as_ref() == Some(&target))
+        {
+            return unsupported(Unsupported::Cyclic);
+        }
+        self.enter(open, path, path.to_owned(), Some(target))
+    }
+
+    fn enter(
+        &self,
+        open: &mut Vec<OpenDir>,
+        path: &Path,
+        followed: PathBuf,
+        target: Option<PathBuf>,
+    ) -> io::Result<Option<Found>> {
+        if open.len() >= self.max_depth {
+            return Ok(None);
+        }
+        let is_excluded = |name: &OsStr| self.excluded.iter().any(|excluded| name == *excluded);
+        let mut entries = Vec::new();
+        for entry in fs::read_dir(self.root.join(path))? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if !is_excluded(&name) {
+                entries.push((name, entry.file_type()?));
+            }
+            if entries.len() > TREE_ENTRIES_MAX {
+                return Err(ErrorKind::FileTooLarge.into());
+            }
+        }
+        if entries.is_empty() {
+            return Ok(Some(Found::EmptyDir));
+        }
+        entries.sort_unstable_by(|a, b| b.0.cmp(&a.0));
+        open.push(OpenDir { path: path.to_owned(), entries, followed, target });
+        Ok(None)
+    }
+
+    fn error(&self, path: &Path, error: &io::Error) -> Error {
+        let path = self.root.join(path);
+        if error.kind() == ErrorKind::FileTooLarge {
+            too_large().at(display_path(&path))
+        } else {
+            Error::storage("read", &path, error)
+        }
+    }
+}
+
+impl Iterator for Walk {
+    type Item = Result<(PathBuf, Found), Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let is_first = self.open.is_none();
+        let mut open = self.open.replace(Vec::new()).unwrap_or_default();
+        if is_first && let Err(error) = self.enter(&mut open, Path::new(""), PathBuf::new(), None) {
+            return Some(Err(self.error(Path::new(""), &error)));
+        }
+        let next = self.advance(&mut open);
+        self.open = Some(open);
+        next.transpose()
+    }
+}

@@ -1,0 +1,126 @@
+//! The paths in a step's directory that match a pattern. They are searched as the task user.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::error::Error;
+use dagmar_storage::tree::{Found, Unsupported, Walk, escapes_directory};
+
+use crate::run_as;
+
+/// Directories of Dagmar and git, which wildcards never match.
+const EXCLUDED: [&str; 2] = [".dagmar", ".git"];
+
+pub struct Match {
+    /// Relative to the directory of the step.
+    pub path: PathBuf,
+    pub found: Found,
+}
+
+/// An iterator over matches, in the order of a tree.
+///
+/// A whole directory keeps its links and empty directories. A wildcard matches only files, since
+/// the target of a link need not match.
+pub struct Matches<'a> {
+    pattern: &'a PathPattern,
+    /// Canonical.
+    root: PathBuf,
+    /// Whether a link that leaves `root` is an error instead of being skipped.
+    is_strict: bool,
+    state: State,
+}
+
+enum State {
+    Done,
+    File,
+    Directory(Box<Walk>),
+}
+
+impl<'a> Matches<'a> {
+    pub fn new(pattern: &'a PathPattern, directory: &Path, is_strict: bool) -> Result<Self, Error> {
+        run_as::impersonate(|| {
+            let root =
+                directory.canonicalize().map_err(|it| Error::storage("read", directory, &it))?;
+            let state = Self::start(pattern, &root)?;
+            Ok(Matches { pattern, root, is_strict, state })
+        })
+    }
+
+    fn start(pattern: &PathPattern, root: &Path) -> Result<State, Error> {
+        let base = Path::new(pattern.base());
+        let start = match root.join(base).canonicalize() {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                return Ok(State::Done);
+            }
+            start => start.map_err(|error| Error::storage("read", &root.join(base), &error))?,
+        };
+        if !start.starts_with(root) {
+            return Err(escapes_directory(base));
+        }
+        if start.is_file() {
+            return Ok(if pattern.matches(base) { State::File } else { State::Done });
+        }
+        if !start.is_dir() {
+            return Err(Unsupported::Special.error(base));
+        }
+        let (mut walk, root) = (Walk::new(&start), root.to_owned());
+        (walk.excluded, walk.max_depth) = (&EXCLUDED, pattern.max_depth());
+        walk.may_follow = Box::new(move |target| target.starts_with(&root));
+        Ok(State::Directory(Box::new(walk)))
+    }
+
+    /// Whether the pattern names a directory that exists. Ask before the iteration.
+    pub fn is_directory(&self) -> bool {
+        self.pattern.is_whole_directory() && matches!(self.state, State::Directory(_))
+    }
+
+    fn advance(&mut self) -> Result<Option<Match>, Error> {
+        let base = Path::new(self.pattern.base());
+        let walk = match &mut self.state {
+            State::Done => return Ok(None),
+            State::File => {
+                self.state = State::Done;
+                return Ok(Some(Match { path: base.to_owned(), found: Found::File }));
+            }
+            State::Directory(walk) => walk,
+        };
+        for found in walk.as_mut() {
+            let (path, found) = found?;
+            let path = base.join(path);
+            if !self.pattern.matches(&path) {
+                continue;
+            }
+            let is_inner_file = || {
+                let target = self.root.join(&path).canonicalize();
+                target.is_ok_and(|it| {
+                    it.starts_with(&self.root) && fs::metadata(it).is_ok_and(|it| it.is_file())
+                })
+            };
+            let found = match found {
+                Found::Unsupported(Unsupported::Escaping) if self.is_strict => {
+                    return Err(escapes_directory(&path));
+                }
+                Found::Unsupported(_) => continue,
+                Found::Link(_) if !self.pattern.is_whole_directory() && is_inner_file() => {
+                    Found::File
+                }
+                Found::Link(_) | Found::EmptyDir if !self.pattern.is_whole_directory() => continue,
+                found => found,
+            };
+            return Ok(Some(Match { path, found }));
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for Matches<'_> {
+    type Item = Result<Match, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        run_as::impersonate(|| self.advance()).transpose()
+    }
+}
