@@ -56,7 +56,7 @@ fn an_input_is_put_and_its_earlier_content_finds_the_earlier_result() {
     assert!(!executes(&project, &["--run-id", "hit"]));
     assert_eq!(project.read("data/raw.csv") + &project.read("data/clean.csv"), "b\na\na\nb\n");
     let shown = project.dagmar(&["show", "hit"]).out;
-    assert!(shown.contains("data/raw.csv"), "{shown}");
+    assert!(shown.contains("data/ (2 files"), "{shown}");
 }
 
 #[test]

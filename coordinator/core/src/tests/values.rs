@@ -83,7 +83,7 @@ fn trees_of_a_map_keep_the_order_of_their_items_and_steps() {
         let hash = Digest::of(path.as_bytes());
         let tree = TreeRef { root: hash, hash, files: 2, size: 2 };
         let output = ArtifactTree { base: "out".into(), tree, is_stored: true }.to_output(hash);
-        harness.succeed(path, &[(&output.key, output.value.raw_json())]);
+        harness.succeed(path, &[(&format!("~{}", output.key), output.value.raw_json())]);
     }
     let seen = harness.running[&harness.fence("after")].scope.artifacts();
     let expected = ["m.0.first", "m.0.second", "m.1.first", "m.1.second"];

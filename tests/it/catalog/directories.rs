@@ -1,0 +1,140 @@
+//! Directories as artifacts, in place, in workspaces and on a cluster.
+
+use std::fs;
+
+use crate::support::cluster::Cluster;
+use crate::support::project::{CommandOutput, TestProject};
+
+/// Runs a pipeline in all three ways, and returns each result with the output of the step `check`.
+fn run_everywhere(pipeline: &str) -> [(CommandOutput, String); 3] {
+    let (run, logs) = (["run", "--run-id", "r"], ["logs", "r/check"]);
+    let [in_place, isolated] = [&[][..], &["--isolated"]].map(|options| {
+        let project = TestProject::with(pipeline);
+        (project.dagmar(&[&run[..], options].concat()), project.dagmar(&logs).out)
+    });
+    let cluster = Cluster::with(pipeline);
+    [in_place, isolated, (cluster.dagmar(&run), cluster.dagmar(&logs).out)]
+}
+
+#[track_caller]
+fn check_everywhere(pipeline: &str, expected: &str) {
+    for (run, output) in run_everywhere(pipeline) {
+        assert_eq!((run.code, &*output), (Some(0), expected), "{run:?}");
+    }
+}
+
+#[test]
+fn links_empty_directories_and_odd_names_arrive_unchanged() {
+    check_everywhere(
+        r#"
+steps:
+  make:
+    command: |
+      mkdir -p model/v2 model/empty/deep
+      head -c 700000 /dev/zero > model/v2/weights
+      ln -s v2 model/latest
+      : > model/zero
+      printf odd > "model/$(printf 'caf\351\n*')"
+      printf '#!/bin/sh\necho ran\n' > model/run && chmod +x model/run
+    catalog: {put: [model]}
+  remove: {needs: [make], command: rm -rf model}
+  check:
+    needs: [remove]
+    command: |
+      test -d model/empty/deep -a -f model/zero
+      readlink model/latest
+      wc -c < model/latest/weights
+      model/run
+      cat "model/$(printf 'caf\351\n*')"
+    catalog: {get: [model]}
+"#,
+        "v2\n700000\nran\nodd",
+    );
+}
+
+#[test]
+fn the_trees_of_map_items_and_later_steps_are_combined_by_path() {
+    check_everywhere(
+        "
+parameters: {xs: [a, b, c]}
+steps:
+  each:
+    type: map
+    iterate_on: xs
+    iterate_as: x
+    max_parallel: 1
+    branch:
+      steps:
+        write: {command: 'mkdir -p out; echo $x | tee out/$x out/last', catalog: {put: [out]}}
+  patch: {needs: [each], command: 'mkdir -p out; echo patched > out/a', catalog: {put: [out/a]}}
+  remove: {needs: [patch], command: rm -rf out}
+  check: {needs: [remove], command: 'cat out/*', catalog: {get: ['out/*']}}
+",
+        "patched\nb\nc\nc\n",
+    );
+}
+
+#[test]
+fn a_link_cannot_bring_a_file_from_outside_into_a_tree() {
+    let pipeline =
+        "steps: {check: {command: 'mkdir out; ln -s /etc/passwd out/l', catalog: {put: [out]}}}";
+    for (run, _) in run_everywhere(pipeline) {
+        assert!(run.code == Some(1) && run.err.contains("`out/l` is outside"), "{run:?}");
+    }
+}
+
+const MANY_FILES: &str = "
+parameters: {edit: 'true'}
+steps:
+  make:
+    command: mkdir -p data; cd data; seq 300000 | split -a 4 -l 100; eval \"$edit\"
+    catalog: {put: [data]}
+  check: {needs: [make], command: 'cat data/* | wc -l', catalog: {get: [data]}}
+";
+
+/// The sizes and names of the blobs in the local catalog, largest first.
+fn blobs(project: &TestProject) -> Vec<(u64, String)> {
+    let sized = project.list(".dagmar/catalog").into_iter().map(|name| {
+        let path = project.path(".dagmar/catalog").join(&name);
+        (fs::metadata(path).expect("the blob exists").len(), name)
+    });
+    let mut blobs: Vec<_> = sized.collect();
+    blobs.sort_by(|a, b| b.cmp(a));
+    blobs
+}
+
+#[test]
+fn thousands_of_files_make_few_blobs_and_a_change_stores_only_that_file() {
+    let project = TestProject::with(MANY_FILES);
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "first"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "first/check"]).out, "300000\n");
+    let first = blobs(&project);
+    assert!(first.len() < 20, "{first:?}");
+    let edited = project.dagmar(&["run", "--isolated", "-p", "edit=echo > xabcd"]);
+    assert_eq!(edited.code, Some(0), "{edited:?}");
+    assert_eq!(project.dagmar(&["logs", "@latest/check"]).out, "299901\n");
+    let added = blobs(&project).into_iter().filter(|blob| !first.contains(blob));
+    assert!(added.map(|(size, _)| size).sum::<u64>() < 200_000, "the file and part of the listing");
+}
+
+#[test]
+fn a_corrupt_pack_is_repaired_by_the_next_put() {
+    let project = TestProject::with(MANY_FILES);
+    assert_eq!(project.dagmar(&["run", "--isolated"]).code, Some(0));
+    let pack = project.path(".dagmar/catalog").join(&blobs(&project)[0].1);
+    let intact = fs::read(&pack).unwrap();
+    fs::write(&pack, [b"X", &intact[1..]].concat()).unwrap();
+    assert_eq!(project.dagmar(&["run", "--isolated"]).code, Some(0));
+    assert_eq!(fs::read(&pack).unwrap(), intact);
+}
+
+#[test]
+fn a_large_output_in_the_users_directory_is_copied_and_not_linked() {
+    let project =
+        TestProject::with("steps: {a: {command: 'seq 200000 > big', catalog: {put: [big]}}}");
+    assert_eq!(project.dagmar(&["run"]).code, Some(0));
+    let original = project.read("big");
+    project.write("big", "overwritten");
+    let stored = project.read(&format!(".dagmar/catalog/{}", blobs(&project)[0].1));
+    assert!(stored == original);
+}
