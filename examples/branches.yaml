@@ -16,7 +16,7 @@ steps:
     branches:
       left:
         steps:
-          get: {command: 'echo "l=1" >> "$DAGMAR_OUTPUT"'}
+          get: {command: 'echo "l=1" >> "$DAGMAR_OUTPUT"', returns: [l]}
       right:
         steps:
           get: {command: 'echo "r=2" >> "$DAGMAR_OUTPUT"'}

@@ -44,6 +44,8 @@ pub const REQUESTED_FILES_DIR: &str = ".dagmar/objects/of the run";
 pub const PUT_LINKS_DIR: &str = ".dagmar/objects/of the step";
 
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
+/// Also special inside braces or brackets.
+const DELIMITERS: [char; 3] = [']', '}', ','];
 
 /// What one `put` has stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +101,49 @@ pub fn is_literal(pattern: &str) -> bool {
 pub fn literal_prefix(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
     pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
+}
+
+/// The pattern that matches exactly this text.
+pub fn escape_wildcards(text: &str) -> String {
+    let mut pattern = String::with_capacity(text.len());
+    for character in text.chars() {
+        if WILDCARDS.contains(&character) || DELIMITERS.contains(&character) {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern
+}
+
+/// The pattern of a file's name. It has `?` for each byte that a pattern cannot contain.
+pub fn pattern_of_name(name: &Path) -> String {
+    let mut pattern = String::new();
+    for chunk in name.as_os_str().as_encoded_bytes().utf8_chunks() {
+        for character in escape_wildcards(chunk.valid()).chars() {
+            if character.is_control() {
+                pattern += &"?".repeat(character.len_utf8());
+            } else {
+                pattern.push(character);
+            }
+        }
+        pattern += &"?".repeat(chunk.invalid().len());
+    }
+    pattern
+}
+
+/// Splits a pattern at its first wildcard, and removes the escapes before it.
+fn split_at_wildcard(pattern: &str) -> (String, &str) {
+    let (mut literal, mut characters) = (String::new(), pattern.char_indices());
+    while let Some((position, character)) = characters.next() {
+        let escaped = if character == '\\' { characters.next() } else { None };
+        match escaped {
+            // An escaped dot or slash could hide a `..` from `normalize`.
+            Some((_, escaped)) if !matches!(escaped, '.' | '/') => literal.push(escaped),
+            _ if WILDCARDS.contains(&character) => return (literal, &pattern[position..]),
+            _ => literal.push(character),
+        }
+    }
+    (literal, "")
 }
 
 /// True for the file or pattern of an object, which users never have to list.
@@ -275,6 +320,7 @@ pub fn is_artifact_path(path: &str) -> bool {
 #[derive(Clone, Debug)]
 pub struct PathPattern {
     text: String,
+    base: String,
     matcher: Matcher,
 }
 
@@ -295,16 +341,20 @@ impl PathPattern {
 
     pub fn new(text: &str) -> Result<PathPattern, String> {
         let text = normalize(text)?;
-        let matcher = match text.strip_suffix("/**") {
-            Some(dir) if !dir.contains(WILDCARDS) => Matcher::Directory,
-            _ if text == "**" => Matcher::Directory,
-            _ if !text.contains(WILDCARDS) => Matcher::Literal,
+        let (literal, rest) = split_at_wildcard(&text);
+        let base = match rest {
+            "" => literal.clone(),
+            _ => literal.rsplit_once('/').map_or("", |(base, _)| base).to_owned(),
+        };
+        let matcher = match rest {
+            "" => Matcher::Literal,
+            "**" if literal.is_empty() || literal.ends_with('/') => Matcher::Directory,
             _ => {
                 let built = GlobSetBuilder::new().add(parse_glob(&text)?).build();
                 Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
             }
         };
-        Ok(PathPattern { text, matcher })
+        Ok(PathPattern { text, base, matcher })
     }
 
     pub fn matches(&self, path: impl AsRef<Path>) -> bool {
@@ -327,13 +377,12 @@ impl PathPattern {
         if self.is_whole_directory() || self.text.contains("**") {
             return usize::MAX;
         }
-        1 + self.text[self.base().len()..].trim_start_matches('/').matches('/').count()
+        1 + self.text.matches('/').count() - Path::new(self.base()).components().count()
     }
 
     /// The whole path components before the first wildcard. Every match is at or below this path.
     pub fn base(&self) -> &str {
-        let Some(wildcard) = self.text.find(WILDCARDS) else { return &self.text };
-        self.text[..wildcard].rsplit_once('/').map_or("", |(base, _)| base)
+        &self.base
     }
 }
 
@@ -416,6 +465,8 @@ mod tests {
         check("data/", "data", &["data/a.csv", "data/b.txt", "data/raw/a.csv"]);
         check("data/{a.csv,raw/*}", "data", &["data/a.csv", "data/raw/a.csv"]);
         check("data/a.csv", "data/a.csv", &["data/a.csv"]);
+        check("d\\ata", "data", &["data/a.csv", "data/b.txt", "data/raw/a.csv"]);
+        check("\\.\\./a.csv", "", &[]);
         check(".", "", &["a.csv", "data/a.csv", "data/b.txt", "data/raw/a.csv", "database"]);
     }
 

@@ -22,6 +22,7 @@ pub mod schedule;
 pub mod scope;
 pub mod step_metrics;
 pub mod step_path;
+pub mod template;
 #[cfg(test)]
 mod test_random;
 pub mod time;

@@ -77,6 +77,8 @@ pub const TREE_PATH_BYTES_MAX: usize = 4_095;
 pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
+/// The text that the templates of one step may produce, and the largest value that they may use.
+pub const SUBSTITUTED_BYTES_MAX: usize = 96 << 10;
 
 /// Suffixes tried for a generated run id that is taken; after them the run's number is appended.
 pub const RUN_ID_SUFFIXES_MAX: u64 = 64;

@@ -118,6 +118,16 @@ impl ValueView {
         }
     }
 
+    /// The entries that are artifacts. Other entries cost nothing.
+    #[must_use]
+    pub fn artifacts(&self) -> ValueView {
+        let (_, _, from_first) = self.split(&OutputKind::File.key(""));
+        let mut last = OutputKind::File.key("").to_string();
+        // The first key after all those with this prefix, which ends with a space.
+        last.replace_range(last.len() - 1.., "!");
+        from_first.split(&last).0
+    }
+
     /// Calls `visit` with every entry, in order of names.
     pub fn for_each(&self, visit: &mut dyn FnMut(&Arc<str>, Rank, &Value)) {
         if let Some(node) = &self.0 {
@@ -259,6 +269,19 @@ impl Scope {
         all
     }
 
+    /// The scope without its parameters; None if it has no artifacts either.
+    pub fn only_artifacts(&self) -> Option<Arc<Scope>> {
+        Scope::stack(
+            self.overlay.artifacts(),
+            self.base.as_ref().and_then(|it| it.only_artifacts()),
+        )
+    }
+
+    /// `overlay` on top of `base`, without an empty level.
+    pub fn stack(overlay: ValueView, base: Option<Arc<Scope>>) -> Option<Arc<Scope>> {
+        if overlay.is_empty() { base } else { Some(Arc::new(Scope { overlay, base })) }
+    }
+
     /// Returns the artifacts of earlier steps in order of precedence: where several contain a path,
     /// the last one counts.
     pub fn artifacts(&self) -> Vec<Artifact> {
@@ -340,6 +363,13 @@ mod tests {
         };
         assert_eq!(seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]), ["a", "a.c", "a/b"]);
         assert_eq!(seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]), ["a/c/d", "a/b", "a"]);
+    }
+
+    #[test]
+    fn artifacts_are_separated_from_parameters_with_similar_names() {
+        let files = [("file a", 3, "1"), ("file é/b", 2, "2")];
+        let parameters = [("a", 1, ""), ("file", 1, ""), ("file!", 1, ""), ("file_a", 1, "")];
+        assert_eq!(text(&view(&parameters).join(&view(&files)).artifacts()), text(&view(&files)));
     }
 
     #[test]

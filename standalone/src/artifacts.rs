@@ -85,7 +85,9 @@ pub(crate) fn check_live_retry(
             && let (Some(last), Some(task)) = (step.attempts.last(), task_at(&graph, &step.path))
         {
             let ended = Some(WallTime(last.started_at.0 + last.duration.0 as i64));
-            let mut files = overwritten_by(project, task, &last.parameters).into_iter();
+            let mut task = task.clone();
+            task.catalog.get = task.recorded_input_patterns(&|name| last.parameter(name).cloned());
+            let mut files = overwritten_by(project, &task, &last.parameters).into_iter();
             if let Some((name, _)) = files.find(|(_, path)| modified_at(path) > ended) {
                 return Err(edited_error(&name, run));
             }

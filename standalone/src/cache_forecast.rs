@@ -32,7 +32,13 @@ pub(crate) fn cache_hits(
             NodeKind::Stub => Vec::new(),
             NodeKind::Task(task) if graph.task(task).cache => {
                 let scope = Scope { overlay: view.clone(), base: base.clone() };
-                let start = trial(submission, (root.name(node), node), graph.task(task), scope);
+                let task = Arc::new(graph.task(task).clone());
+                let Ok(bound) = task.bind(&|name| scope.get(name).cloned()) else { continue };
+                let scope = match bound.arguments {
+                    Some(overlay) => Scope { overlay, base: scope.only_artifacts() },
+                    None => scope,
+                };
+                let start = trial(submission, (root.name(node), node), bound.task, scope);
                 let (reasons, outputs) =
                     match predict_cache(&start, project.root(), &project.catalog()) {
                         Ok(CachePrediction::Hit(outputs)) => (Vec::new(), Some(outputs)),
@@ -70,7 +76,7 @@ pub(crate) fn cache_hits(
 fn trial(
     submission: &Submission,
     (path, node): (&str, NodeNo),
-    task: &Task,
+    task: Arc<Task>,
     scope: Scope,
 ) -> StartTrial {
     let name = TrialName {
@@ -85,7 +91,6 @@ fn trial(
         maps: Arc::default(),
         granted: LogIndex(0),
     };
-    let task = Arc::new(task.clone());
     StartTrial {
         fence: Fence(0),
         name,

@@ -19,6 +19,11 @@ impl FileStack {
         FileStack(vec![PathBuf::from(main)])
     }
 
+    /// Whether another file includes the current one.
+    pub fn is_nested(&self) -> bool {
+        self.0.len() > 1
+    }
+
     /// Resolves a path relative to the including file or, as in Magnus, to the current directory.
     fn find(&self, name: &str) -> PathBuf {
         let dir = self.0.last().and_then(|file| file.parent()).unwrap_or(Path::new(""));

@@ -8,8 +8,8 @@ use super::invariants::VerifyError;
 use super::{
     Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
     Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,
-    Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section,
-    SectionArgument, Shell, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
+    Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section, Shell,
+    StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -185,6 +185,9 @@ fn task_to_wire(task: &Task) -> wire::Task {
     };
     wire::Task {
         function: Some(function),
+        arguments: task.arguments.as_ref().map(|arguments| wire::Arguments {
+            entries: arguments.iter().map(argument_to_wire).collect(),
+        }),
         max_attempts: task.max_attempts,
         retry_on: task.retry_on.clone(),
         backoff: task.backoff.map(|backoff| wire::Backoff {
@@ -317,8 +320,10 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     let Some(resources) = message.resources else {
         return Err(malformed("a task is missing its resources"));
     };
+    let arguments = message.arguments.map(|it| it.entries.into_iter().map(argument_from_wire));
     Ok(Task {
         function,
+        arguments: arguments.map(Iterator::collect).transpose()?,
         max_attempts: message.max_attempts,
         retry_on: message.retry_on,
         backoff: message.backoff.map(|backoff| Backoff {
@@ -554,27 +559,27 @@ fn dynamic_section_from_wire(
     Ok(DynamicSection { source_digest: Digest(source), body: SectionNo(message.body) })
 }
 
-fn argument_to_wire(argument: &SectionArgument) -> wire::Argument {
+fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
     use wire::argument::Source;
     let source = match argument {
-        SectionArgument::Value { value, .. } => Source::Value(value.raw_json().to_owned()),
-        SectionArgument::Parameter { from, .. } => Source::Parameter(from.clone()),
+        StepArgument::Value { value, .. } => Source::Value(value.raw_json().to_owned()),
+        StepArgument::Parameter { from, .. } => Source::Parameter(from.clone()),
     };
     wire::Argument { name: argument.name().to_owned(), source: Some(source) }
 }
 
-fn argument_from_wire(message: wire::Argument) -> Result<SectionArgument, DecodeError> {
+fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
     use wire::argument::Source;
     let name = message.name;
     match message.source {
-        Some(Source::Parameter(from)) => Ok(SectionArgument::Parameter { name, from }),
+        Some(Source::Parameter(from)) => Ok(StepArgument::Parameter { name, from }),
         Some(Source::Value(text)) => match Value::parse(&text) {
-            Ok(value) if value.raw_json() == text => Ok(SectionArgument::Value { name, value }),
+            Ok(value) if value.raw_json() == text => Ok(StepArgument::Value { name, value }),
             Ok(_) => Err(DecodeError::NotCanonical),
             Err(error) => {
                 Err(DecodeError::Malformed(format!("a value is not valid JSON: {error}")))
             }
         },
-        None => Err(malformed("a parameter of a section has no value")),
+        None => Err(malformed("an entry of `with` has no value")),
     }
 }

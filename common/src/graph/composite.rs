@@ -5,10 +5,9 @@
 
 use std::borrow::Cow;
 
-use super::SecretSource;
+use super::{SecretSource, StepArgument};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
-use crate::value::Value;
 
 /// A node that runs sections instead of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,11 +33,11 @@ pub enum CompositeMode {
     /// One frame for each branch.
     Parallel { branches: Vec<Branch>, max_parallel: Option<u32> },
     /// One frame: a nested pipeline, or a section that is used by its name.
-    Nested { body: SectionNo, arguments: Vec<SectionArgument> },
+    Nested { body: SectionNo, arguments: Vec<StepArgument> },
     /// One frame: a section that an earlier step generated as the value of `parameter`.
     Dynamic {
         parameter: String,
-        arguments: Vec<SectionArgument>,
+        arguments: Vec<StepArgument>,
         /// The base directory of file names in the section.
         data_folder: Option<String>,
         /// Where the secrets of the section are looked up.
@@ -70,13 +69,6 @@ pub struct Branch {
 pub struct DynamicSection {
     pub source_digest: Digest,
     pub body: SectionNo,
-}
-
-/// A parameter passed to a nested section: a literal, or a parameter of the enclosing scope.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SectionArgument {
-    Value { name: String, value: Value },
-    Parameter { name: String, from: String },
 }
 
 /// The key of the only frame of a nested or dynamic section.
@@ -112,6 +104,37 @@ impl Composite {
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => branches,
             _ => &[],
+        }
+    }
+
+    /// The names of the values that the composite gives to its frames.
+    pub fn frame_names(&self) -> Vec<&str> {
+        match &self.mode {
+            CompositeMode::Map { iterate_as, index_as, .. } => {
+                std::iter::once(iterate_as.as_str()).chain(index_as.as_deref()).collect()
+            }
+            CompositeMode::Loop { index_as, .. } => index_as.as_deref().into_iter().collect(),
+            CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
+                arguments.iter().map(StepArgument::name).collect()
+            }
+            CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => Vec::new(),
+        }
+    }
+
+    /// The parameters that decide which frames the composite opens, and with which values.
+    pub fn referenced_names(&self) -> Vec<&str> {
+        match &self.mode {
+            CompositeMode::Map { iterate_on, .. } => vec![iterate_on.as_str()],
+            CompositeMode::Loop { break_on, .. } => break_on.as_deref().into_iter().collect(),
+            CompositeMode::Nested { arguments, .. } => {
+                arguments.iter().filter_map(StepArgument::source).collect()
+            }
+            CompositeMode::Dynamic { parameter, arguments, .. } => {
+                let sources = arguments.iter().filter_map(StepArgument::source);
+                sources.chain([parameter.as_str()]).collect()
+            }
+            CompositeMode::Conditional { parameter, .. } => vec![parameter.as_str()],
+            CompositeMode::Parallel { .. } => Vec::new(),
         }
     }
 
@@ -204,14 +227,6 @@ impl Composite {
             CompositeMode::Map { max_parallel, .. }
             | CompositeMode::Parallel { max_parallel, .. } => *max_parallel,
             _ => None,
-        }
-    }
-}
-
-impl SectionArgument {
-    pub fn name(&self) -> &str {
-        match self {
-            SectionArgument::Value { name, .. } | SectionArgument::Parameter { name, .. } => name,
         }
     }
 }

@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use super::{
     Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction, Secrets,
-    Section, SectionArgument, Shell, Task, TaskCommand, TaskEnvironment, secrets,
+    Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -16,6 +16,7 @@ use crate::limits::{
     SECTION_EDGES_MAX, SECTION_NODES_MAX, STEP_NAME_BYTES_MAX,
 };
 use crate::parameter;
+use crate::template::Template;
 use crate::time::Span;
 
 /// The first invariant that a graph violates, with its location.
@@ -132,17 +133,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
                 secrets::verify(&Secrets { source: source.clone(), ..Secrets::default() })?;
                 parameters.push(parameter);
             }
-            for argument in arguments {
-                parameters.push(argument.name());
-                if let SectionArgument::Parameter { from, .. } = argument {
-                    parameters.push(from);
-                }
-            }
-            let mut names: Vec<&str> = arguments.iter().map(SectionArgument::name).collect();
-            names.sort_unstable();
-            if names.windows(2).any(|pair| pair[0] == pair[1]) {
-                return Err("a parameter is given twice");
-            }
+            verify_arguments(arguments)?;
         }
         CompositeMode::Conditional { parameter, .. } => parameters.push(parameter),
         CompositeMode::Loop { max_iterations, break_on, index_as, .. } => {
@@ -168,9 +159,26 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
     if composite.max_parallel() == Some(0) { Err("max_parallel is zero") } else { Ok(()) }
 }
 
+fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'static str> {
+    let mut names: Vec<&str> = arguments.iter().map(StepArgument::name).collect();
+    let sources = arguments.iter().filter_map(StepArgument::source);
+    if !names.iter().copied().chain(sources).all(parameter::is_name) {
+        return Err("invalid parameter name");
+    }
+    names.sort_unstable();
+    let has_duplicates = names.windows(2).any(|pair| pair[0] == pair[1]);
+    if has_duplicates { Err("a parameter is given twice") } else { Ok(()) }
+}
+
 pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if let Function::Process(command) = &task.function {
         verify_command(command)?;
+    }
+    if let Some(arguments) = &task.arguments {
+        verify_arguments(arguments)?;
+        if !arguments.is_sorted_by_key(StepArgument::name) {
+            return Err("the entries of `with` are unsorted");
+        }
     }
     verify_environment(&task.environment)?;
     secrets::verify(&task.secrets)?;
@@ -178,11 +186,9 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         return Err("invalid name in `returns`");
     }
     let catalog = &task.catalog;
-    if catalog
-        .input_patterns()
-        .chain(&catalog.put)
-        .any(|pattern| PathPattern::validate(pattern).is_err())
-    {
+    let declared = catalog.get.iter().chain(&catalog.put).map(|it| Template(it).filled_with("x"));
+    let mut patterns = declared.chain(catalog.on_demand.iter().map(Into::into));
+    if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
         return Err("a catalog pattern is malformed or outside the working directory");
     }
     task.placement.verify()?;

@@ -1,5 +1,6 @@
 //! The compiled graph: sections of nodes in compressed rows, and the tables they point into.
 
+mod arguments;
 mod assembler;
 mod backoff;
 mod builder;
@@ -22,6 +23,7 @@ mod section;
 mod task;
 mod verifier;
 
+pub use arguments::{BindError, BoundTask, StepArgument};
 pub use assembler::GraphAssembler;
 pub use backoff::Backoff;
 pub use builder::SectionBuilder;
@@ -29,7 +31,7 @@ pub use codec::{
     DecodeError, decode, decode_at_level, decode_kinds, decode_task, encode, encode_kinds,
     encode_task,
 };
-pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
+pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
 pub use condition::{Condition, FinalizerKind};
 pub use description::StepDescription;
 pub use invariants::{

@@ -1,6 +1,6 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 
-use super::{Backoff, ParameterKind, Placement, SecretLocation};
+use super::{Backoff, ParameterKind, Placement, SecretLocation, StepArgument};
 use crate::plugin::Plugin;
 use crate::time::Span;
 
@@ -8,6 +8,8 @@ use crate::time::Span;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Task {
     pub function: Function,
+    /// `with`, sorted by name: the only parameters that the task sees. None: it sees all.
+    pub arguments: Option<Vec<StepArgument>>,
     /// At least 1.
     pub max_attempts: u32,
     /// Retryable exit codes, sorted. If empty, any failure is retried.
@@ -42,6 +44,7 @@ impl Default for Task {
     fn default() -> Self {
         Task {
             function: Function::Noop,
+            arguments: None,
             max_attempts: 1,
             retry_on: Vec::new(),
             backoff: None,
@@ -213,6 +216,7 @@ impl ReturnKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskEnvironment {
     /// Environment variables, sorted by name. They replace inherited ones and plain parameters.
+    /// Each value is a [`crate::template::Template`].
     pub env: Vec<(String, String)>,
     /// The working directory, relative to that of the worker; None: the same.
     pub working_dir: Option<String>,
@@ -246,7 +250,7 @@ impl PythonEnvironment {
 }
 
 /// The artifacts that a task gets and puts, each a [`crate::artifact::PathPattern`], relative to
-/// the task's working directory.
+/// the task's working directory. Until [`Task::bind`], `get` and `put` can have placeholders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,

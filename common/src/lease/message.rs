@@ -209,6 +209,7 @@ pub struct StartTrial {
     pub task: Arc<Task>,
     /// The parameters of the trial; the initial ones are at the bottom of the chain. Inside a map,
     /// the scope of the map is one object for all items, so that a worker needs it only once.
+    /// A step that has `with` gets only those parameters, and the artifacts.
     pub scope: Scope,
     /// The declared types of parameters, which decide how outputs are read.
     pub kinds: Arc<ParameterKinds>,
@@ -276,7 +277,8 @@ pub struct TrialName {
     pub attempt: u32,
     /// The index of the item or iteration in each enclosing map and loop, outermost first.
     pub indices: Arc<[u32]>,
-    /// The names in each enclosing composite, outermost first.
+    /// The names in each enclosing composite, outermost first. Empty for a step that has `with`,
+    /// which sees neither items nor lists.
     pub maps: Arc<[MapNames]>,
     /// The log entry that granted the lease.
     pub granted: LogIndex,

@@ -241,10 +241,18 @@ pub struct AttemptRecord {
     pub last_lines: Arc<str>,
     /// The parameters that the attempt saw beyond the run's initial ones, sorted by name. Above
     /// [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], parameters in an earlier record of the same frame
-    /// are left out. The item of a map is the label of its frame.
+    /// are left out. The item of a map is the label of its frame. A step that has `with` has those
+    /// values instead. The values of `${name}` placeholders are always included.
     pub parameters: Vec<(Arc<str>, Value)>,
     pub grant_index: LogIndex,
     pub record_index: LogIndex,
+}
+
+impl AttemptRecord {
+    pub fn parameter(&self, name: &str) -> Option<&Value> {
+        let index = self.parameters.binary_search_by(|(other, _)| (**other).cmp(name)).ok()?;
+        Some(&self.parameters[index].1)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::display;
 use crate::graph::{
-    CompositeMode, EdgeKind, Function, Graph, NodeKind, SecretSource, SectionArgument, Shell, Task,
+    CompositeMode, EdgeKind, Function, Graph, NodeKind, SecretSource, Shell, StepArgument, Task,
     TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
@@ -110,6 +110,9 @@ fn describe_condition(
 
 fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     describe_function(&task.function, add);
+    if let Some(arguments) = &task.arguments {
+        add("with", format!("{{{}}}", describe_arguments(arguments)));
+    }
     let environment = &task.environment;
     add("image", environment.container.clone().unwrap_or_default());
     add("executor", environment.executor.as_ref().map(ToString::to_string).unwrap_or_default());
@@ -174,14 +177,15 @@ fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
     add("command", command);
 }
 
-fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
-    let describe_arguments = |arguments: &[SectionArgument]| {
-        let describe_argument = |argument: &SectionArgument| match argument {
-            SectionArgument::Value { name, value } => format!("{name}: {}", value.raw_json()),
-            SectionArgument::Parameter { name, from } => format!("{name}: ${from}"),
-        };
-        arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
+fn describe_arguments(arguments: &[StepArgument]) -> String {
+    let describe_argument = |argument: &StepArgument| match argument {
+        StepArgument::Value { name, value } => format!("{name}: {}", value.raw_json()),
+        StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
     };
+    arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
+}
+
+fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
     let kind = match mode {
         CompositeMode::Map { iterate_on, iterate_as, .. } => {
             add("iterate_on", iterate_on.clone());

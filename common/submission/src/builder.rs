@@ -8,6 +8,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::Submission;
+use dagmar_common::template::Template;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_daemon::{clock, host_name};
 use dagmar_integrations::container_engine::local_image_digests;
@@ -168,9 +169,9 @@ impl<'a> SubmissionBuilder<'a> {
         }
         edit_graph(submission, |graph| {
             for env in graph.tasks.iter_mut().map(|task| &mut task.environment.env) {
-                for variable in &variables {
-                    if !env.iter().any(|(name, _)| *name == variable.0) {
-                        env.push(variable.clone());
+                for (name, value) in &variables {
+                    if !env.iter().any(|(existing, _)| existing == name) {
+                        env.push((name.clone(), Template::escape(value)));
                     }
                 }
                 env.sort();

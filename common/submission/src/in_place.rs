@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use dagmar_common::artifact::{PathPattern, is_literal, is_object};
-use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
+use dagmar_common::graph::{Composite, CompositeMode, Graph, NodeKind, Task};
 use dagmar_common::ids::SectionNo;
+use dagmar_common::template::Template;
 
 /// Serializes items and branches that store an artifact with the same name, and returns a message
 /// for each affected step.
@@ -39,42 +40,111 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
 
 /// An artifact that several frames of a composite store.
 fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
-    match &graph.composites[composite].mode {
-        CompositeMode::Map { body, .. } => written_files(graph, *body).into_iter().next(),
+    let composite = &graph.composites[composite];
+    let mut constants = BTreeSet::new();
+    if graph.tasks.iter().any(Task::needs_binding) {
+        constants.extend(graph.parameters.iter().map(|parameter| parameter.name.as_str()));
+        constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
+        composite.frame_names().iter().for_each(|name| _ = constants.remove(name));
+    }
+    match &composite.mode {
+        CompositeMode::Map { body, .. } => {
+            written_files(graph, *body, &constants).into_iter().next()
+        }
         CompositeMode::Parallel { branches, .. } => {
             let mut seen = BTreeSet::new();
-            let patterns = branches.iter().flat_map(|branch| written_files(graph, branch.body));
-            patterns.into_iter().find(|name| !seen.insert(name.clone()))
+            let mut names =
+                branches.iter().flat_map(|it| written_files(graph, it.body, &constants));
+            names.find(|name| !seen.insert(name.clone()))
         }
         _ => None,
     }
 }
 
-/// The files that the steps of a section write by name, including nested sections.
-fn written_files(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
+/// The files that the steps of a section write by name, including nested sections. A name with
+/// placeholders counts only if they are all `constants`, which every frame shares.
+fn written_files(
+    graph: &Graph,
+    section: SectionNo,
+    constants: &BTreeSet<&str>,
+) -> BTreeSet<String> {
     let section = graph.section(section);
     let has_several = section.nodes().filter(|it| !section.kind(*it).is_terminal()).count() > 1;
     let files = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
-            let catalog = &graph.task(task).catalog;
+            let task = graph.task(task);
+            let catalog = &task.catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
             let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.on_demand);
             let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
-            written.filter(|name| is_literal(name) && !is_object(name)).cloned().collect()
+            written.filter_map(|name| constant_name(task, name, constants)).collect()
         }
         NodeKind::Composite(composite) => {
-            let sections = graph.composite(composite).sections().into_iter();
-            sections.flat_map(|section| written_files(graph, section)).collect()
+            let (composite, mut constants) = (graph.composite(composite), constants.clone());
+            // Each use of a section can pass other values.
+            if !composite.is_numbered()
+                || !composite.referenced_names().iter().all(|name| constants.contains(name))
+            {
+                composite.frame_names().iter().for_each(|name| _ = constants.remove(name));
+            }
+            let sections = composite.sections().into_iter();
+            sections.flat_map(|section| written_files(graph, section, &constants)).collect()
         }
         _ => BTreeSet::new(),
     });
     files.collect()
 }
 
+/// The name, if it is that of the same file in every frame.
+fn constant_name(task: &Task, name: &str, constants: &BTreeSet<&str>) -> Option<String> {
+    let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
+    let is_one_file = is_literal(&Template(name).filled_with("x")) && !is_object(name);
+    let mut placeholders = Template(name).placeholders();
+    (is_one_file && placeholders.all(|it| is_constant(it.name()))).then(|| name.to_owned())
+}
+
 /// Whether a step names this file in its `put`, or something in this directory.
 fn is_declared(graph: &Graph, name: &str) -> bool {
     let mut patterns = graph.tasks.iter().flat_map(|task| &task.catalog.put);
     patterns.any(|put| {
-        Path::new(put).starts_with(name) || PathPattern::new(put).is_ok_and(|it| it.matches(name))
+        let pattern = PathPattern::new(&Template(put).filled_with("*"));
+        Path::new(put).starts_with(name) || pattern.is_ok_and(|it| it.matches(name))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the outer and the inner of two maps are serialized.
+    fn serialized(put: &str) -> Vec<bool> {
+        let text = format!(
+            "
+parameters: {{cities: [a], rates: [1], day: monday}}
+steps:
+  outer:
+    type: map
+    iterate_on: cities
+    iterate_as: city
+    branch:
+      steps:
+        inner:
+          type: map
+          iterate_on: rates
+          iterate_as: rate
+          branch: {{steps: {{fit: {{command: fit, catalog: {{put: ['{put}']}}}}}}}}
+"
+        );
+        let mut graph = dagmar_compiler::compile("p.yaml", &text).graph.unwrap();
+        serialize_conflicting_frames(&mut graph);
+        graph.composites.iter().map(|composite| composite.max_parallel() == Some(1)).collect()
+    }
+
+    #[test]
+    fn items_are_serialized_only_if_their_names_are_equal() {
+        assert_eq!(serialized("${city}/${rate}.json"), [false, false]);
+        assert_eq!(serialized("${city}.json"), [false, true]);
+        assert_eq!(serialized("${rate}.json"), [true, false]);
+        assert_eq!(serialized("${day}.json"), [true, true]);
+    }
 }

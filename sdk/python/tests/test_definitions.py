@@ -49,6 +49,15 @@ def test_options_can_be_assigned_as_attributes() -> None:
     assert (keys["timeout"], keys["returns"]) == ("2s", ["x"])
 
 
+def test_a_copy_of_a_task_takes_other_parameters() -> None:
+    first = PythonTask("first", "json:dumps", parameters={}, retry=2)
+    second = first.copy("second", parameters={"obj": "$rows"})
+    steps = Pipeline([first, second]).document()["steps"]
+    assert (steps["first"]["with"], steps["second"]["with"]) == ({}, {"obj": "$rows"})
+    assert (steps["second"]["command"], steps["second"]["retry"]) == ("json:dumps", 2)
+    assert "parameters" not in steps["second"]
+
+
 def test_every_kind_of_step_takes_a_description() -> None:
     steps = [
         ShellTask("shell", "true", description="shell"),

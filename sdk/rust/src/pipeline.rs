@@ -110,6 +110,13 @@ impl Step {
         self.with("needs", steps.into_iter().collect::<Vec<_>>())
     }
 
+    /// Sets the key `with`: the only parameters that a task sees. The value `"$name"` refers to a
+    /// parameter or an upstream output.
+    #[must_use]
+    pub fn parameters<'a>(self, values: impl IntoIterator<Item = (&'a str, Json)>) -> Self {
+        self.with("with", values.into_iter().collect::<Json>())
+    }
+
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `when` and so on.
     #[must_use]
     pub fn with(self, key: &str, value: impl Into<Json>) -> Self {
@@ -124,6 +131,12 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parameters_of_a_step_become_its_with() {
+        let step = Step::shell("fit").parameters([("df", json!("$train")), ("rate", json!(0.1))]);
+        assert_eq!(step.0.to_json(), r#"{"command":"fit","with":{"df":"$train","rate":0.1}}"#);
+    }
 
     #[test]
     fn steps_keep_their_order_in_the_file() {

@@ -1,6 +1,7 @@
 //! The pipeline language, from YAML to a finished run.
 
 pub mod approvals;
+pub mod arguments;
 pub mod checkpoints;
 pub mod configuration;
 pub mod deep_conditions;

@@ -285,6 +285,7 @@ impl Environments {
             fit = parameters::add_variables(&values, &mut budget, &mut entries);
         }
         for (name, value) in &start.task.environment.env {
+            let value = parameters::substitute(value, &start.scope, &values)?;
             if name == PYTHON_PATH {
                 entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
                 continue;
@@ -524,7 +525,11 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
     entries.push_entry("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
     // After a retry, the same index of a list can hold another item.
-    let items = parameters::items_text(&start.scope, &name.maps);
+    let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
+        Some(parameters::file_text(&start.scope.flatten()))
+    } else {
+        parameters::items_text(&start.scope, &name.maps)
+    };
     let items =
         items.map_or_else(String::new, |items| format!(":{:.8}", Digest::of(items.as_bytes())));
     entries.push_entry("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());

@@ -1,13 +1,17 @@
 //! Parameters as a task reads them: a JSON file and environment variables.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
+use dagmar_common::graph::BindError;
 use dagmar_common::lease::MapNames;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{PREFIXES, is_reserved};
 use dagmar_common::scope::Scope;
+use dagmar_common::template::Template;
 use dagmar_common::value::Value;
 use dagmar_supervisor::packed::{PackedStrings, is_valid_name};
 
@@ -29,6 +33,24 @@ pub fn file_text(values: &Parameters) -> String {
     }
     text.push_str("}\n");
     text
+}
+
+/// A value of `env` with the placeholders that the coordinator has left, such as the paths of
+/// files. `delivered` has the parameters as the process sees them. Fails with `InvalidData`.
+pub fn substitute<'t>(
+    text: &'t str,
+    scope: &Scope,
+    delivered: &Parameters,
+) -> io::Result<Cow<'t, str>> {
+    if Template(text).is_plain() {
+        return Ok(text.into());
+    }
+    let values = |name: &str| scope.get(name).cloned();
+    let delivered = |name: &str| delivered.get(name).cloned();
+    let result = Template(text).to_delivered_variable(&values, &delivered);
+    result.map(Cow::Owned).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidData, BindError::in_template("env", text, error))
+    })
 }
 
 /// The scope that all items of the innermost map around a trial share. The trial's own scope and

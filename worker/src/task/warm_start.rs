@@ -7,6 +7,7 @@ use std::path::Path;
 use dagmar_common::graph::{Function, SecretSource, Task, TaskCommand};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
+use dagmar_common::template::Template;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
@@ -49,6 +50,10 @@ impl ColdSteps {
         // Another worker may have seen what ended the last attempt.
         let is_direct = crate::executor::for_task(&start.task).is_direct();
         if function.cold_start || !is_direct || start.name.attempt > 1 || self.0.contains(&step) {
+            return None;
+        }
+        // Preloaded modules would see the placeholders instead of their values.
+        if start.task.environment.env.iter().any(|(_, value)| !Template(value).is_plain()) {
             return None;
         }
         if environment.is_some_and(|environment| !environment.is_built) {

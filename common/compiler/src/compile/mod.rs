@@ -6,6 +6,7 @@ mod finalizers;
 mod links;
 mod lint;
 mod output_conflicts;
+mod references;
 mod symbols;
 
 use std::collections::HashMap;
@@ -15,6 +16,7 @@ use dagmar_common::graph::{
     Section, SectionBuilder, StepDescription, Task, propagate_between_tasks,
 };
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use references::StepReferences;
 use symbols::SymbolTable;
 
 use crate::diagnostic::{DiagnosticCode, Report};
@@ -32,6 +34,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             ..Graph::default()
         },
         tasks: HashMap::new(),
+        references: Vec::new(),
     };
     let by_name = spec.parameters.iter().map(|parameter| (parameter.name.value, parameter));
     lint::check_map_inputs(&spec.root, &by_name.collect(), &mut Vec::new(), report);
@@ -45,13 +48,16 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     }
     lowering.section(spec.root, report);
     propagate_between_tasks(&mut lowering.graph.tasks);
-    lowering.graph.finish()
+    let graph = lowering.graph.finish();
+    references::check(&graph, &lowering.references, report);
+    graph
 }
 
 struct Lowering {
     graph: Graph,
     /// The index of each task, so that equal tasks share one entry.
     tasks: HashMap<Task, TaskNo>,
+    references: Vec<StepReferences>,
 }
 
 impl Lowering {
@@ -83,6 +89,10 @@ impl Lowering {
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
             let kind = self.kind(step.kind, report);
             let node = section.node(step.name.value, kind, is_head);
+            if !step.references.is_empty() {
+                let names = step.references;
+                self.references.push(StepReferences { section: number, node, names });
+            }
             if let Some(text) = step.description.map(str::to_owned) {
                 self.graph.step_descriptions.push(StepDescription { section: number, node, text });
             }

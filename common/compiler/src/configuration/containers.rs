@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::{TaskEnvironment, is_env_name, is_image};
+use dagmar_common::template::Template;
 
 use super::LocalSettings;
 use super::apply::selected_override;
@@ -103,7 +104,8 @@ impl ContainerSettings {
             selected.iter().flat_map(|selected| &selected.environment).chain(&self.environment);
         for (name, value) in variables {
             if !environment.env.iter().any(|(existing, _)| existing == name) {
-                environment.env.push((name.clone(), value.clone()));
+                // The variables of a configuration are already substituted.
+                environment.env.push((name.clone(), Template::escape(value)));
             }
         }
         environment.env.sort();

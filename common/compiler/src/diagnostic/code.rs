@@ -166,6 +166,11 @@ codes! {
     Variable = "E0135",
     fix: "Rename it. The variables that Dagmar sets itself cannot be overridden.";
 
+    /// A `$name` in `with`, or a `${name}`, refers to a value that the step cannot have.
+    UnknownReference = "E0136",
+    fix: "Correct the name, declare it under `parameters`, or add the step that returns it to \
+          `needs`.";
+
     /// A `when` condition has a syntax error, or refers to something that does not exist.
     Condition = "E0150",
     fix: "Correct the expression. `dagmar help expressions` describes the syntax.";
@@ -238,6 +243,11 @@ codes! {
     /// it to the command unchanged.
     ForeignTemplate = "E0218",
     fix: "Use an environment variable instead: each parameter is available as `$name`.";
+
+    /// A `$name` in `with`, or a `${name}`, refers to a value that is not declared. The step fails
+    /// unless an upstream step writes it, or the run is given it.
+    UndeclaredReference = "E0219",
+    fix: "Correct the name, or declare it under `parameters` or `returns`.";
 }
 
 impl DiagnosticCode {

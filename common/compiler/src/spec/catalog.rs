@@ -2,6 +2,7 @@
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::Catalog;
+use dagmar_common::template::Template;
 
 use super::field_reader::{Field, Fields};
 use super::key_tables;
@@ -20,7 +21,9 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     let fields = Fields::read(map, key_tables::CATALOG, "`catalog`", report);
     let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
-    let base_dir = step_dir.map(|step_dir| step_dir.value).or(configuration.data_folder.as_deref());
+    // The variables of a configuration are already substituted.
+    let configured_dir = configuration.data_folder.as_deref().map(Template::escape);
+    let base_dir = step_dir.map(|step_dir| step_dir.value).or(configured_dir.as_deref());
     let mut patterns = |key: &str| {
         let field = fields.get(key);
         field.map_or_else(Vec::new, |field| read_patterns(field, base_dir, report))
@@ -60,7 +63,7 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
             }
             _ => text.value.to_owned(),
         };
-        match PathPattern::validate(&pattern) {
+        match PathPattern::validate(&Template(&pattern).filled_with("x")) {
             Ok(()) => patterns.push(pattern),
             Err(reason) => {
                 let message = format!("invalid path pattern `{}`: {reason}", sanitize(&pattern));

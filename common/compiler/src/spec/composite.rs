@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::graph::{SectionArgument, Task, check_step_name};
+use dagmar_common::graph::{StepArgument, Task, check_step_name};
 use dagmar_common::limits::LOOP_ITERATIONS_MAX;
 use dagmar_common::value::Value;
 
@@ -10,14 +10,13 @@ use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{
-    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command,
-    key_tables, pipeline,
+    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, arguments,
+    command, key_tables, pipeline,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::nested_pipelines;
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
-use crate::yaml::to_value;
 
 pub(super) struct CompositeReader<'r, 't> {
     pub name: Spanned<&'t str>,
@@ -233,40 +232,14 @@ impl<'t> CompositeReader<'_, 't> {
         branches
     }
 
-    /// Reads `with`. `$name` refers to a parameter, and `$$` escapes the dollar sign.
-    fn arguments(&self, report: &mut Report<'_>) -> Vec<SectionArgument> {
-        let map = self.fields.get("with").and_then(|field| field.map(report));
-        let mut arguments = Vec::new();
-        for (name, value) in map.into_iter().flat_map(|map| map.iter()) {
-            if !check_parameter_name(name, report) {
-                continue;
-            }
-            let Some(value) = to_value(value, report) else { continue };
-            let text = value.as_text().unwrap_or_default();
-            let from = text.strip_prefix('$').filter(|from| is_reference(from));
-            let name = name.value.to_owned();
-            arguments.push(match (from, text.strip_prefix("$$")) {
-                (Some(from), _) => SectionArgument::Parameter { name, from: from.to_owned() },
-                (None, Some(rest)) => {
-                    SectionArgument::Value { name, value: Value::text(&format!("${rest}")) }
-                }
-                (None, None) => SectionArgument::Value { name, value },
-            });
-        }
-        arguments.sort_by(|a, b| a.name().cmp(b.name()));
-        arguments
+    fn arguments(&self, report: &mut Report<'_>) -> Vec<StepArgument> {
+        arguments::read(self.fields, report).unwrap_or_default()
     }
 }
 
 fn read_parameter_name<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
     let name = field.text(report)?;
     check_parameter_name(name, report).then_some(name)
-}
-
-/// True for what can follow a `$`: `$5.00` is a price, not a parameter.
-fn is_reference(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// Rejects two branches that match the same value, such as `True` and `true`.

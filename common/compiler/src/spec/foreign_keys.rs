@@ -137,7 +137,7 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
     entry(
         "inputs",
         &[&TASK],
-        "write `catalog: {get: [data.csv]}` for files; parameters need no declaration in a step",
+        "write `catalog: {get: [data.csv]}` for files, and `with: {df: $train}` for values",
     ),
     entry(
         "artifacts outs plots",

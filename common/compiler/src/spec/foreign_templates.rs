@@ -86,7 +86,8 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
         let written = report.source.text.get(start..scalar.span.end as usize);
         let offset = written.and_then(|written| written.find(template)).map(|at| start + at);
         let span = offset.map_or(scalar.span, |at| SourceSpan::new(at..at + template.len()));
-        let message = format!("`{}` is not expanded: Dagmar has no templates", sanitize(template));
+        let message =
+            format!("`{}` is not expanded: it is a template of another tool", sanitize(template));
         report.warning(DiagnosticCode::ForeignTemplate, span, message).help(help);
     }
 }

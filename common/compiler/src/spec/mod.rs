@@ -1,5 +1,6 @@
 //! The typed pipeline: keys and values are checked, references are not resolved yet.
 
+mod arguments;
 mod catalog;
 mod command;
 mod composite;
@@ -24,7 +25,7 @@ pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
 
-use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
+use dagmar_common::graph::{Graph, SecretSource, StepArgument, Task};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
@@ -64,6 +65,8 @@ pub(crate) struct StepSpec<'t> {
     pub on_failure: Option<Spanned<&'t str>>,
     pub needs: Option<NeedsSpec<'t>>,
     pub condition: Option<Box<ConditionSpec>>,
+    /// The parameters that it names in `with` and in placeholders.
+    pub references: Vec<Spanned<String>>,
 }
 
 #[derive(Debug)]
@@ -132,12 +135,12 @@ pub(crate) enum ModeSpec<'t> {
         max_parallel: Option<u32>,
     },
     Nested {
-        arguments: Vec<SectionArgument>,
+        arguments: Vec<StepArgument>,
     },
     /// The only mode without a branch: a step generates the section.
     Dynamic {
         parameter: String,
-        arguments: Vec<SectionArgument>,
+        arguments: Vec<StepArgument>,
         data_folder: Option<String>,
         executor: Option<Plugin>,
         secrets: SecretSource,
@@ -164,6 +167,7 @@ impl<'t> StepSpec<'t> {
             on_failure: None,
             needs: None,
             condition: None,
+            references: Vec::new(),
         }
     }
 

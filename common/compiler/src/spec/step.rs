@@ -2,13 +2,14 @@
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::{CONDITION_BYTES_MAX, STEP_DESCRIPTION_BYTES_MAX};
+use dagmar_common::template::Template;
 
 use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
 use super::{
-    ConditionSpec, NeedsSpec, StepKind, StepSpec, catalog, command, composite, magnus_requests,
-    retry_and_limits, returns, secrets,
+    ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, catalog, command, composite,
+    magnus_requests, retry_and_limits, returns, secrets,
 };
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -67,9 +68,11 @@ pub(crate) fn read<'t>(
             }
             None => StepKind::Invalid,
         },
+        references: Vec::new(),
     };
     let configuration = report.configuration.clone();
     configuration.apply(name.value, &mut step.kind, &fields, report);
+    step.references = arguments::references(&step.kind, &fields, name.span);
     step
 }
 
@@ -208,7 +211,7 @@ fn read_task<'t>(
     catalog.on_demand = requests.files.into_iter().collect();
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
-        catalog.put.push(notebook.output_path.clone());
+        catalog.put.push(Template::escape(&notebook.output_path));
     }
     catalog.put.extend(returns::object_patterns(
         &returns,
@@ -224,6 +227,7 @@ fn read_task<'t>(
     environment.python.take_if(|_| environment.container.is_some());
     StepKind::Task(Box::new(Task {
         function,
+        arguments: arguments::read(fields, report),
         time_limit: min_time_limit(policy.time_limit, settings.time_limit),
         environment,
         returns,

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, Function, Graph, SectionArgument, TaskCommand};
+use dagmar_common::graph::{CompositeMode, Function, Graph, StepArgument, TaskCommand};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 
 use super::{check, format_section, graph};
@@ -101,7 +101,8 @@ fn missing_keys_of_a_composite_are_reported() {
 
 #[test]
 fn a_named_section_is_reusable() {
-    let text = "sections:\n  report:\n    steps: {a: {command: 'echo $day'}}\nsteps:\n  \
+    let text = "parameters: {today: friday}\n\
+        sections:\n  report:\n    steps: {a: {command: 'echo $day'}}\nsteps:\n  \
         one: {type: section, use: report, with: {day: monday, n: 3}}\n  \
         two: {type: section, use: report, with: {day: $today, price: $5.00, word: $$x}}\n";
     let graph = graph(text);
@@ -111,8 +112,8 @@ fn a_named_section_is_reusable() {
     let with: Vec<String> = with
         .iter()
         .map(|argument| match argument {
-            SectionArgument::Value { name, value } => format!("{name}={}", value.raw_json()),
-            SectionArgument::Parameter { name, from } => format!("{name}<{from}"),
+            StepArgument::Value { name, value } => format!("{name}={}", value.raw_json()),
+            StepArgument::Parameter { name, from } => format!("{name}<{from}"),
         })
         .collect();
     assert_eq!(with, ["day<today", r#"price="$5.00""#, r#"word="$x""#]);

@@ -144,9 +144,11 @@ fn template_warnings(script: &str) -> Vec<String> {
 fn templates_of_other_tools_get_a_warning() {
     assert_eq!(
         template_warnings("./load {{ ds }} logs/{{ ds }}"),
-        ["5:14 E0218 `{{ ds }}` is not expanded: Dagmar has no templates (no variable holds \
+        [
+            "5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (no variable holds \
           the scheduled time; use the clock, as in `$(date +%F)`, or declare a parameter such as \
-          `day` and write `$day`)"]
+          `day` and write `$day`)"
+        ]
     );
     for (script, advice) in [
         ("ls logs/{{ds_nodash}}", "`$(date +%Y%m%d)`"),

@@ -9,6 +9,7 @@ mod graphs;
 mod keys;
 mod python;
 mod random;
+mod references;
 mod rendering;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};

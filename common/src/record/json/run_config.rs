@@ -9,7 +9,7 @@ use super::{JsonWriter, RunLogHeader};
 use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
     Backoff, Branch, CompositeMode, Condition, EdgeKind, Function, Graph, NodeKind, ParameterKind,
-    Section, SectionArgument, Shell, Task, TaskCommand, TaskEnvironment,
+    Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment,
 };
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;
@@ -285,6 +285,9 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         }
         json.end_array()?;
     }
+    if let Some(arguments) = &task.arguments {
+        write_with(json, arguments)?;
+    }
     write_environment(json, &task.environment)?;
     if !task.catalog.is_empty() {
         json.object_field("catalog")?;
@@ -425,18 +428,17 @@ fn write_composite<W: Write>(
 
 fn write_arguments<W: Write>(
     json: &mut JsonWriter<W>,
-    arguments: &[SectionArgument],
+    arguments: &[StepArgument],
 ) -> io::Result<()> {
-    if arguments.is_empty() {
-        return Ok(());
-    }
+    if arguments.is_empty() { Ok(()) } else { write_with(json, arguments) }
+}
+
+fn write_with<W: Write>(json: &mut JsonWriter<W>, arguments: &[StepArgument]) -> io::Result<()> {
     json.object_field("with")?;
     for argument in arguments {
         match argument {
-            SectionArgument::Value { name, value } => json.field(name, value.raw_json())?,
-            SectionArgument::Parameter { name, from } => {
-                json.text_field(name, &format!("${from}"))?
-            }
+            StepArgument::Value { name, value } => json.field(name, value.raw_json())?,
+            StepArgument::Parameter { name, from } => json.text_field(name, &format!("${from}"))?,
         }
     }
     json.end_object()

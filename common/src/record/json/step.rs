@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, write_time};
 use crate::artifact::ArtifactFile;
-use crate::graph::{Function, NodeKind};
+use crate::graph::{Function, NodeKind, StepArgument};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, display};
@@ -53,8 +53,12 @@ pub(super) fn write_head<W: Write>(
     }
     json.end_array()?;
     json.array_field("attempts")?;
+    let arguments = match names.kind(&node.path) {
+        Some(NodeKind::Task(task)) => header.graph.task(task).arguments.as_deref(),
+        _ => None,
+    };
     for attempt in &node.attempts {
-        write_attempt(json, attempt, header)?;
+        write_attempt(json, attempt, arguments, header)?;
     }
     json.end_array()?;
     json.object_field("user_defined_metrics")?;
@@ -151,6 +155,7 @@ fn write_code_identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) 
 fn write_attempt<W: Write>(
     json: &mut JsonWriter<W>,
     attempt: &AttemptRecord,
+    arguments: Option<&[StepArgument]>,
     header: RunLogHeader<'_>,
 ) -> io::Result<()> {
     // The time 0 means that the start was never reported.
@@ -164,7 +169,10 @@ fn write_attempt<W: Write>(
     json.text_field("duration", &display::format_span(attempt.duration))?;
     json.text_field("status", display::attempt_status(attempt.status))?;
     json.text_field("message", &display::attempt_cause(attempt))?;
-    write_attempt_parameters(json, attempt, header)?;
+    match arguments {
+        Some(arguments) => write_attempt_arguments(json, attempt, arguments)?,
+        None => write_attempt_parameters(json, attempt, header)?,
+    }
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("log")?;
@@ -187,6 +195,36 @@ fn write_attempt<W: Write>(
         json.field("recorded_index", "null")?;
     }
     json.end_object()
+}
+
+/// Writes the parameters of an attempt of a step that has `with`. Long values that the graph or the
+/// initial parameters hold are only named.
+fn write_attempt_arguments<W: Write>(
+    json: &mut JsonWriter<W>,
+    attempt: &AttemptRecord,
+    arguments: &[StepArgument],
+) -> io::Result<()> {
+    json.object_field("parameters")?;
+    let mut omitted = Vec::new();
+    for name in arguments.iter().map(StepArgument::name) {
+        match attempt.parameter(name) {
+            Some(value) => json.field(name, value.raw_json())?,
+            None => omitted.push(name),
+        }
+    }
+    json.end_object()?;
+    write_omitted_parameters(json, &omitted)
+}
+
+fn write_omitted_parameters<W: Write>(json: &mut JsonWriter<W>, names: &[&str]) -> io::Result<()> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    json.array_field("parameters_as_at_start")?;
+    for name in names {
+        json.text(name)?;
+    }
+    json.end_array()
 }
 
 /// Writes the parameters of the attempt: the initial ones, overlaid by those it saw in addition.
@@ -213,19 +251,12 @@ fn write_attempt_parameters<W: Write>(
         } else if value.raw_json().len() <= REPEATED_VALUE_BYTES_MAX {
             json.field(name, value.raw_json())?;
         } else {
-            omitted.push(name);
+            omitted.push(&**name);
         }
     }
     for (name, value) in overlay {
         json.field(name, value.raw_json())?;
     }
     json.end_object()?;
-    if !omitted.is_empty() {
-        json.array_field("parameters_as_at_start")?;
-        for name in omitted {
-            json.text(name)?;
-        }
-        json.end_array()?;
-    }
-    Ok(())
+    write_omitted_parameters(json, &omitted)
 }

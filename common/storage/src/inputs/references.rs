@@ -75,29 +75,28 @@ impl InputContext {
         InputContext { environment, ..self }
     }
 
-    /// Adds the names to which composites bind values: map items, and `with`.
+    /// Adds the names to which steps bind values: map items, and `with`.
     pub fn with_composite_bindings(mut self, graph: &Graph) -> InputContext {
         let mut names = Vec::new();
+        let mut arguments: Vec<_> =
+            graph.tasks.iter().flat_map(|task| task.arguments.iter().flatten()).collect();
         for composite in &graph.composites {
             match &composite.mode {
                 CompositeMode::Map { iterate_on, iterate_as, .. } => {
                     names.push((iterate_on, iterate_as));
                 }
                 CompositeMode::Nested { arguments: with, .. }
-                | CompositeMode::Dynamic { arguments: with, .. } => {
-                    for binding in with {
-                        match binding {
-                            graph::SectionArgument::Value { name, value } => {
-                                let texts = self.values.entry(name.clone()).or_default();
-                                texts.insert(value.raw_json().to_owned());
-                            }
-                            graph::SectionArgument::Parameter { name, from } => {
-                                names.push((from, name))
-                            }
-                        }
-                    }
-                }
+                | CompositeMode::Dynamic { arguments: with, .. } => arguments.extend(with),
                 _ => {}
+            }
+        }
+        for argument in arguments {
+            match argument {
+                graph::StepArgument::Value { name, value } => {
+                    let texts = self.values.entry(name.clone()).or_default();
+                    texts.insert(value.raw_json().to_owned());
+                }
+                graph::StepArgument::Parameter { name, from } => names.push((from, name)),
             }
         }
         // Bindings can be chained, once per level of nesting.

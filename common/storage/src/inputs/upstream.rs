@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
+use dagmar_common::template::Template;
 
 use crate::inputs::paths::{self, is_separator, relative_to_task, resolve};
 
@@ -107,7 +108,8 @@ impl<'g> UpstreamArtifacts<'g> {
 }
 
 pub fn compile_patterns<'t>(texts: impl IntoIterator<Item = &'t String>) -> Vec<PathPattern> {
-    texts.into_iter().filter_map(|text| PathPattern::new(text).ok()).collect()
+    let patterns = texts.into_iter().map(|text| Template(text).filled_with("*"));
+    patterns.filter_map(|text| PathPattern::new(&text).ok()).collect()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use dagmar_api::{RunLog, list_runs, no_such_attempt, no_such_step};
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
-    self, Composite, CompositeMode, Graph, NodeKind, SectionArgument, SectionBuilder, Task,
+    self, Composite, CompositeMode, Graph, NodeKind, SectionBuilder, StepArgument, Task,
 };
 use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
@@ -95,7 +95,14 @@ impl SubmissionBuilder<'_> {
             // Without artifacts of an earlier run, the step uses the files that are there.
             (None, _) => step.task().catalog.is_optional = true,
             (Some(from), Some(worker)) if self.runs_in_place() => {
-                worker.check_step_inputs(&step.graph.tasks[0], &step.parameters, &from)?;
+                let find = |name: &str| {
+                    let found = step.parameters.iter().find(|(other, _)| **other == *name);
+                    found.map(|(_, value)| value.clone())
+                };
+                // A step that cannot be bound fails without getting any files.
+                if let Ok(bound) = Arc::new(step.graph.tasks[0].clone()).bind(&find) {
+                    worker.check_step_inputs(&bound.task, &step.parameters, &from)?;
+                }
             }
             (Some(_), _) => {}
         }
@@ -131,6 +138,7 @@ pub struct StepInputs {
 impl StepInputs {
     /// Reads the inputs of one attempt of a step, by default of its last.
     pub fn recorded(run_log: RunLog, path: &str, attempt: Option<u32>) -> Result<Self, Error> {
+        let graph = run_log.decode_graph()?;
         let RunLog { record, entries, .. } = run_log;
         let (mut found, mut failures) = (None, Failures::for_step(path, record.status));
         for entry in entries {
@@ -164,11 +172,25 @@ impl StepInputs {
         };
         let context = &record.context;
         let snapshot = step.code_snapshot(context, attempt).or(context.code_snapshot);
-        let overrides = chosen.parameters.iter().map(|(name, _)| name.clone()).collect();
-        let merged = record.initial_parameters.iter().chain(&chosen.parameters).cloned();
+        let recorded = under_scope_names(&graph, path, &chosen.parameters);
+        let overrides = recorded.iter().map(|(name, _)| name.clone()).collect();
+        let merged = record.initial_parameters.iter().cloned().chain(recorded);
         let (artifacts, values) = merged.partition(|(name, _)| OutputKind::File.matches(name));
         Ok(StepInputs { values, overrides, snapshot, artifacts, failures })
     }
+}
+
+/// The recorded parameters of a step, with those of its `with` under the names that they came from.
+fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) -> Values {
+    let step = graph.resolve_path(path).and_then(|components| components.last().copied());
+    let Some(NodeKind::Task(task)) = step.map(|it| graph.section(it.section).kind(it.node)) else {
+        return recorded.to_vec();
+    };
+    let rename = |(name, value): &(Arc<str>, Value)| match graph.task(task).argument(name) {
+        Some(argument) => Some((argument.source()?.into(), value.clone())),
+        None => Some((name.clone(), value.clone())),
+    };
+    recorded.iter().filter_map(rename).collect()
 }
 
 /// A pipeline with exactly one task.
@@ -247,10 +269,8 @@ fn frame_values(
         }
         CompositeMode::Loop { index_as, .. } => index(index_as),
         CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
-            let value = |binding: &SectionArgument| match binding {
-                SectionArgument::Value { value, .. } => Some(value.clone()),
-                SectionArgument::Parameter { from, .. } => outer.get(from.as_str()).cloned(),
-            };
+            let value =
+                |argument: &StepArgument| argument.resolve(&|it| outer.get(it).cloned()).ok();
             arguments
                 .iter()
                 .filter_map(|argument| Some((argument.name().into(), value(argument)?)))

@@ -120,8 +120,8 @@ impl State {
 /// The large input files of a step. A pattern is approximated by its prefix before the first
 /// wildcard.
 fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
-    let task = run.task_of(row).map(|task| run.graph.graph.task(task));
-    let mut patterns = task.into_iter().flat_map(|task| task.catalog.input_patterns()).peekable();
+    let bound = run.task_of(row).and_then(|it| run.bind(row, &run.graph.tasks[it.0 as usize]).ok());
+    let mut patterns = bound.iter().flat_map(|it| it.task.catalog.input_patterns()).peekable();
     let mut files = Vec::new();
     if patterns.peek().is_some() {
         let scope = scope::of_node(run, row);

@@ -64,17 +64,17 @@ impl RunRow {
     /// The approval prompt and the command that answers it; empty for other nodes.
     pub(super) fn approval_prompt(&self, row: u32) -> String {
         let Some(message) = self.approval_message(row) else { return String::new() };
-        let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(message)) };
+        let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(&message)) };
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
         format!("waiting for `dagmar approve {step}`{message}")
     }
 
     /// The prompt of the approval for which the node at `row` waits.
-    pub(crate) fn approval_message(&self, row: u32) -> Option<&str> {
+    pub(crate) fn approval_message(&self, row: u32) -> Option<String> {
         if !self.awaiting_approval.contains(&row) {
             return None;
         }
         let NodeKind::Approval(approval) = self.kind(row) else { return None };
-        Some(self.graph.graph.approval_message(approval))
+        self.bind_message(row, self.graph.graph.approval_message(approval)).ok()
     }
 }

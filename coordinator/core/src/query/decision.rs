@@ -61,7 +61,7 @@ impl State {
         }
         let request = |kind| DecisionRequest { run, node, ticket: row.nodes.get(node).at, kind };
         if let Some(message) = row.approval_message(node) {
-            return Some(request(DecisionKind::Approval { message: message.to_owned() }));
+            return Some(request(DecisionKind::Approval { message }));
         }
         if row.awaiting_content.contains(&node)
             && let Some(list) = row.list_at(node)

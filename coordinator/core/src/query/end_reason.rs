@@ -1,7 +1,7 @@
 //! A short description of why a step ended.
 
 use dagmar_common::error::sanitize;
-use dagmar_common::graph::{CompositeMode, NodeKind, SectionArgument};
+use dagmar_common::graph::{CompositeMode, NodeKind, StepArgument};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::large_value;
 use dagmar_common::limits::LARGE_VALUE_BYTES;
@@ -74,6 +74,7 @@ impl RunRow {
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
             EndReason::SectionError => format!("cannot run section: {}", error()),
+            EndReason::BindError => error().to_owned(),
             EndReason::FinalizerTimeout => "timed out after the run was stopped".into(),
             // The reason is in the imported record.
             EndReason::Reused => String::new(),
@@ -152,10 +153,6 @@ impl RunRow {
 }
 
 /// The parameters that a section's `with` refers to.
-fn referenced_parameters(with: &[SectionArgument]) -> Vec<String> {
-    let from = with.iter().filter_map(|argument| match argument {
-        SectionArgument::Parameter { from, .. } => Some(format!("`{from}`")),
-        SectionArgument::Value { .. } => None,
-    });
-    from.collect()
+fn referenced_parameters(with: &[StepArgument]) -> Vec<String> {
+    with.iter().filter_map(StepArgument::source).map(|from| format!("`{from}`")).collect()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::artifact::{Artifact, PathPattern};
+use dagmar_common::graph::Task;
 use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Rank, ValueView};
@@ -27,24 +28,24 @@ impl InputTracker {
         self.emitted.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
     }
 
-    /// Everything a step saw beyond the run's initial values. If that is too large, only what no
-    /// earlier record of this frame contains, or a long chain would repeat it at every step; a
-    /// single record then gets none of it. Artifacts are included if they may match `input_patterns`.
+    /// The parameters of an attempt with this view, and the artifacts that may match its patterns.
     pub fn inputs(
         &mut self,
         enclosing: &[ValueView],
         view: &ValueView,
-        input_patterns: &[PathPattern],
+        task: &Task,
     ) -> Vec<(Arc<str>, Value)> {
-        let (mut parameters, mut budget) = (BTreeMap::new(), ATTEMPT_PARAMETERS_BYTES_MAX);
-        let mut views = enclosing.iter().chain([view]);
-        let is_within_budget =
-            views.all(|view| collect_within_budget(view, &mut parameters, &mut budget));
-        let mut unemitted = BTreeMap::new();
-        if !self.is_single_record {
-            self.collect_unemitted(view, &mut unemitted);
-        }
-        let mut inputs = if is_within_budget { parameters } else { unemitted };
+        let mut inputs = match task.arguments {
+            Some(_) => BTreeMap::new(),
+            None => self.inherited_parameters(enclosing, view),
+        };
+        let find = |name: &str| view.get(name).map(|(_, value)| value.clone());
+        let arguments = task.arguments.iter().flatten().map(|argument| argument.name());
+        let named = arguments.chain(task.substituted_names());
+        inputs.extend(named.filter_map(|name| Some((name.into(), find(name)?))));
+        let input_patterns = task.recorded_input_patterns(&find);
+        let input_patterns: Vec<PathPattern> =
+            input_patterns.iter().filter_map(|text| PathPattern::new(text).ok()).collect();
         if !input_patterns.is_empty() {
             let mut add = |name: &Arc<str>, _, value: &Value| {
                 let file = Artifact::from_output(name, value);
@@ -57,6 +58,25 @@ impl InputTracker {
             enclosing.iter().chain([view]).for_each(|view| view.for_each(&mut add));
         }
         inputs.into_iter().collect()
+    }
+
+    /// Everything a step saw beyond the run's initial values. If that is too large, only what no
+    /// earlier record of this frame contains, or a long chain would repeat it at every step; a
+    /// single record then gets none of it.
+    fn inherited_parameters(
+        &mut self,
+        enclosing: &[ValueView],
+        view: &ValueView,
+    ) -> BTreeMap<Arc<str>, Value> {
+        let (mut parameters, mut budget) = (BTreeMap::new(), ATTEMPT_PARAMETERS_BYTES_MAX);
+        let mut views = enclosing.iter().chain([view]);
+        let is_within_budget =
+            views.all(|view| collect_within_budget(view, &mut parameters, &mut budget));
+        let mut unemitted = BTreeMap::new();
+        if !self.is_single_record {
+            self.collect_unemitted(view, &mut unemitted);
+        }
+        if is_within_budget { parameters } else { unemitted }
     }
 
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by

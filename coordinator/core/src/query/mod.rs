@@ -1,6 +1,7 @@
 //! Queries over the state; none of them changes it.
 
 mod approval;
+mod binding;
 mod decision;
 mod demand;
 mod end_reason;

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::iter;
 use std::sync::Arc;
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::graph::NodeKind;
+use dagmar_common::graph::{NodeKind, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, SectionNo, WorkerNo};
 use dagmar_common::lease::{LogRange, OutputSource};
 use dagmar_common::limits::FOLDED_FRAMES_MAX;
@@ -412,14 +411,13 @@ impl RunRow {
             }
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
-        let input_patterns = self.input_patterns(section.kind(no));
-        let mut own: Vec<_> = trials
-            .iter()
-            .rev()
-            .map(|trial| attempt_record(state, block, &input_patterns, trial))
-            .collect();
-        if summary.status == NodeStatus::Leased && !is_group {
-            own.extend(self.running_attempt(state, block, &input_patterns, no));
+        let mut own = Vec::new();
+        if let NodeKind::Task(task) = section.kind(no) {
+            let task = self.graph.graph.task(task);
+            own.extend(trials.iter().rev().map(|trial| attempt_record(state, block, task, trial)));
+            if summary.status == NodeStatus::Leased {
+                own.extend(self.running_attempt(state, block, task, no));
+            }
         }
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
         attempts.extend(
@@ -444,25 +442,19 @@ impl RunRow {
         }
     }
 
-    /// The patterns of a task's input files.
-    fn input_patterns(&self, kind: NodeKind) -> Vec<PathPattern> {
-        let NodeKind::Task(task) = kind else { return Vec::new() };
-        let patterns = self.graph.tasks[task.0 as usize].catalog.input_patterns();
-        patterns.filter_map(|pattern| PathPattern::new(pattern).ok()).collect()
-    }
-
     /// The attempt that is leased now, as far as the state knows it.
     fn running_attempt(
         &self,
         state: &State,
         block: &mut FrameCursor,
-        input_patterns: &[PathPattern],
+        task: &Task,
         no: NodeNo,
     ) -> Option<AttemptRecord> {
         let FrameLocation::Open { first } = block.location else { return None };
         let node = self.nodes.get(first + no.0);
         let lease = state.leases.live(Fence(node.fence))?;
-        let parameters = block.input_tracker.inputs(&block.enclosing, &node.view, input_patterns);
+        let view = self.attempt_view(first + no.0);
+        let parameters = block.input_tracker.inputs(&block.enclosing, &view, task);
         Some(AttemptRecord {
             number: u32::from(node.failed_attempts) + 1,
             status: AttemptStatus::Running,
@@ -483,10 +475,10 @@ impl RunRow {
 fn attempt_record(
     state: &State,
     block: &mut FrameCursor,
-    input_patterns: &[PathPattern],
+    task: &Task,
     trial: &TrialRow,
 ) -> AttemptRecord {
-    let parameters = block.input_tracker.inputs(&block.enclosing, &trial.view, input_patterns);
+    let parameters = block.input_tracker.inputs(&block.enclosing, &trial.view, task);
     AttemptRecord {
         number: u32::from(trial.number),
         status: trial.status,

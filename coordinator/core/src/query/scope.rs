@@ -65,6 +65,21 @@ pub(crate) fn of_node(run: &RunRow, row: u32) -> Scope {
     Scope { overlay: node.view.clone(), base: Some(frame_scope(run, node.frame)) }
 }
 
+/// The scope of a step that has `with`: its arguments, and the artifacts that it can see.
+pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Scope {
+    let node = run.nodes.get(row);
+    let frame = run.frames.get(node.frame);
+    let base = if frame.is_root() {
+        run.initial_scope.only_artifacts()
+    } else {
+        let group = run.groups.get(frame.group);
+        let shared =
+            group.scope.artifacts.get_or_init(|| of_node(run, group.node).only_artifacts());
+        Scope::stack(frame_values(run, frame).artifacts(), shared.clone())
+    };
+    Scope { overlay: node.view.artifacts().join(arguments), base }
+}
+
 /// The scope with which every node of a frame starts.
 fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
     let frame = run.frames.get(frame);
@@ -72,7 +87,7 @@ fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
         return run.initial_scope.clone();
     }
     let group = run.groups.get(frame.group);
-    let shared = group.scope.0.get_or_init(|| Arc::new(of_node(run, group.node)));
+    let shared = group.scope.all.get_or_init(|| Arc::new(of_node(run, group.node)));
     Arc::new(Scope { overlay: frame_values(run, frame), base: Some(shared.clone()) })
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{Return, Task};
+use dagmar_common::graph::{BoundTask, Return, Task};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
 use dagmar_common::lease::{StartTrial, TrialName};
 
@@ -21,7 +21,13 @@ impl State {
         let node = run.nodes.get(row);
         let frame = run.frames.get(node.frame);
         let no = frame.node(row);
-        let task = run.task_of(row)?;
+        // A node whose task cannot be bound has failed before it became ready.
+        let BoundTask { task, arguments } =
+            run.bind(row, &task_at(run, row, run.task_of(row)?)).ok()?;
+        let (scope, maps) = match &arguments {
+            Some(arguments) => (scope::of_arguments(run, row, arguments), Arc::default()),
+            None => (scope::of_node(run, row), scope::map_names(run, node.frame)),
+        };
         let path: Arc<str> = if frame.is_root() {
             run.section(node.frame).name(no).into()
         } else {
@@ -44,11 +50,11 @@ impl State {
                 } else {
                     scope::item_numbers(run, node.frame)
                 },
-                maps: scope::map_names(run, node.frame),
+                maps,
                 granted: LogIndex(lease.granted_at),
             },
-            task: task_at(run, row, task),
-            scope: scope::of_node(run, row),
+            task,
+            scope,
             kinds: Arc::clone(&run.graph.parameter_kinds),
             code_snapshot: code,
             preceding_steps: run.preceding_steps(row).map(Arc::new),

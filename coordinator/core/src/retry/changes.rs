@@ -80,6 +80,7 @@ impl GraphChanges {
             graphs: [earlier, changed],
             external,
             output_names: OnceCell::new(),
+            deciding: Vec::new(),
             changes: GraphChanges::default(),
         };
         comparison.compare_sections("", Some(SectionNo(0)), SectionNo(0));
@@ -122,7 +123,7 @@ impl GraphChanges {
     }
 
     /// Whether the step or an enclosing one must run again or was removed.
-    pub(super) fn is_affected(&self, path: &str) -> bool {
+    pub(crate) fn is_affected(&self, path: &str) -> bool {
         let pattern = wildcard_path(path);
         let mut steps = self_and_ancestors(&pattern).map(|step| self.reasons.get(step));
         steps.any(|reasons| reasons.is_none_or(|reasons| !reasons.is_empty()))
@@ -164,6 +165,9 @@ struct Comparison<'a> {
     graphs: [&'a Graph; 2],
     external: &'a ExternalChanges<'a>,
     output_names: OnceCell<OutputNames>,
+    /// The changed parameters that decide whether, or with which values, the current step runs:
+    /// those in its condition, and those that enclosing composites read.
+    deciding: Vec<Arc<str>>,
     changes: GraphChanges,
 }
 
@@ -182,10 +186,13 @@ impl Comparison<'_> {
             earlier.map(|earlier| steps_by_name(graph, earlier)).unwrap_or_default();
         let current = steps_by_name(changed, number);
         let reordered = self.reordered_writers(prefix, [&earlier_steps, &current]);
-        let mut reasons = BTreeMap::new();
+        let (mut reasons, mut reevaluated) = (BTreeMap::new(), BTreeSet::new());
         for node in section.nodes().filter(|node| !section.kind(*node).is_terminal()) {
             let name = section.name(node);
             let path = format!("{prefix}{name}");
+            let (enclosing, deciding) = (self.deciding.len(), self.deciding_at(number, node));
+            reevaluated.extend((!deciding.is_empty()).then_some(node));
+            self.deciding.extend(deciding);
             let mut step_reasons = match earlier_steps.get(name) {
                 Some(previous) => self.compare_nodes(&path, [previous.kind, section.kind(node)]),
                 None => {
@@ -193,6 +200,7 @@ impl Comparison<'_> {
                     vec!["new step".to_owned()]
                 }
             };
+            self.deciding.truncate(enclosing);
             if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
                 step_reasons.extend(
                     (previous.needs != current.needs).then(|| "dependencies changed".to_owned()),
@@ -209,7 +217,8 @@ impl Comparison<'_> {
             reasons.insert(node, step_reasons);
         }
         let is_partly = |node: &NodeNo| {
-            self.changes.partly_changed.contains(&format!("{prefix}{}", section.name(*node)))
+            reevaluated.contains(node)
+                || self.changes.partly_changed.contains(&format!("{prefix}{}", section.name(*node)))
         };
         let sources = reasons
             .iter()
@@ -226,6 +235,18 @@ impl Comparison<'_> {
             self.changes.reasons.entry(path).or_default().extend(step_reasons);
         }
         differs
+    }
+
+    /// The changed parameters that the condition of a node, or its composite, may read.
+    fn deciding_at(&self, section: SectionNo, node: NodeNo) -> Vec<Arc<str>> {
+        let graph = self.graphs[1];
+        let when = graph.condition(section, node).and_then(|it| it.when.as_deref()).unwrap_or("");
+        let referenced = match graph.section(section).kind(node) {
+            NodeKind::Composite(composite) => graph.composite(composite).referenced_names(),
+            _ => Vec::new(),
+        };
+        let is_read = |name: &str| when.contains(name) || referenced.contains(&name);
+        self.external.parameters.keys().filter(|name| is_read(name)).cloned().collect()
     }
 
     /// Finds steps that write the same value and were reordered, which matters because the last
@@ -295,6 +316,7 @@ impl Comparison<'_> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
             (earlier.function != task.function, "command"),
+            (earlier.arguments != task.arguments, "`with`"),
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
             (previous.working_dir != current.working_dir, "directory"),
@@ -317,8 +339,18 @@ impl Comparison<'_> {
             .filter(|name| value(&previous.env, name) != value(&current.env, name));
         differences.extend(variables.map(|name| format!("variable {name} changed")));
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
-        let unread_list = list.filter(|list| !(self.external.reads_list)(task, list));
-        let parameters = self.external.parameters.keys().filter(|name| Some(*name) != unread_list);
+        let affects_task = |name: &&Arc<str>| {
+            if task.referenced_names().any(|referenced| *referenced == ***name) {
+                return true;
+            }
+            // The items of an edited list are compared one by one.
+            let is_list = Some(*name) == list;
+            match task.arguments {
+                Some(_) => !is_list && self.deciding.contains(name),
+                None => !is_list || (self.external.reads_list)(task, name),
+            }
+        };
+        let parameters = self.external.parameters.keys().filter(affects_task);
         differences.extend(parameters.map(|name| format!("parameter {name} changed")));
         differences.extend((self.external.changed_files)(path, task));
         differences

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, SectionArgument};
+use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, StepArgument};
 use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
 use dagmar_common::lease::OutputSource;
 use dagmar_common::record::{NodeCounts, NodeStatus};
@@ -379,19 +379,10 @@ fn initial_frames(
 fn resolve_arguments(
     run: &RunRow,
     row: u32,
-    with: &[SectionArgument],
+    with: &[StepArgument],
 ) -> Result<ValueView, EndReason> {
-    let mut inputs = ValueView::default();
-    for argument in with {
-        let value = match argument {
-            SectionArgument::Value { value, .. } => value.clone(),
-            SectionArgument::Parameter { from, .. } => {
-                scope::find(run, row, from).ok_or(EndReason::NoParameter)?
-            }
-        };
-        inputs = inputs.with(&argument.name().into(), 0, value);
-    }
-    Ok(inputs)
+    let inputs = StepArgument::resolve_all(with, &|name| scope::find(run, row, name));
+    inputs.map_err(|_| EndReason::NoParameter)
 }
 
 /// The branch whose name is the value in JSON or Python notation; otherwise the default.

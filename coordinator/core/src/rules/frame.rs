@@ -89,7 +89,7 @@ impl RunTurn<'_> {
             if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
                 let is_head = rows.is_head(no);
                 let only_enqueues = is_head
-                    && matches!(rows.kind(no), NodeKind::Task(_))
+                    && self.run.is_plain_task(rows.kind(no))
                     && self.run.condition(first + no.0).is_none()
                     && self.reusable_record(first + no.0).is_none();
                 if !only_enqueues && cursor < length {

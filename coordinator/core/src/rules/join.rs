@@ -55,9 +55,9 @@ impl RunTurn<'_> {
                 && self.may_proceed(first + target.0)
             {
                 let join = self.evaluate_join(first + target.0);
-                // A task only joins a queue. Any other node may end at once and add agenda items,
+                // A plain task only joins a queue. Other nodes may end at once and add agenda items,
                 // which go first: this keeps the agenda as short as the longest path.
-                let only_enqueues = matches!(target_kind, NodeKind::Task(_))
+                let only_enqueues = self.run.is_plain_task(target_kind)
                     && matches!(join, JoinResult::Run)
                     && self.run.condition(first + target.0).is_none()
                     && self.reusable_record(first + target.0).is_none();
@@ -159,6 +159,11 @@ impl RunTurn<'_> {
 
     /// Starts a node whose condition holds.
     pub(super) fn start_node(&mut self, row: u32) {
+        if let Err(error) = self.run.check_binding(row) {
+            let path = self.run.path(row).into();
+            self.run.decision_errors.insert(path, error.to_string().into());
+            return self.end_node(row, NodeStatus::Failed, EndReason::BindError, NONE);
+        }
         if self.run.stop.is_some() {
             self.set_finalizer_timer(row);
         }

@@ -156,7 +156,7 @@ impl RunTurn<'_> {
             duration: Span::default(),
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
-            view: node.view.clone(),
+            view: self.run.attempt_view(row),
             // The location of the output is unknown, but it can be found by its fence.
             details: Some(Arc::new(TrialDetails {
                 outputs: Vec::new(),

@@ -27,7 +27,10 @@ impl RunTurn<'_> {
         node.at = self.entry.index.0;
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
-        let has_error = matches!(reason, EndReason::ConditionError | EndReason::SectionError);
+        let has_error = matches!(
+            reason,
+            EndReason::ConditionError | EndReason::SectionError | EndReason::BindError
+        );
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);
@@ -74,9 +77,8 @@ impl RunTurn<'_> {
         } else {
             self.stop_waiting(row);
         }
-        let node = self.run.nodes.get_mut(row);
-        let number = node.failed_attempts + 1;
-        let view = node.view.clone();
+        let number = self.run.nodes.get(row).failed_attempts + 1;
+        let view = self.run.attempt_view(row);
         let status = match outcome.status {
             TrialStatus::Succeeded => AttemptStatus::Succeeded,
             TrialStatus::Failed(_) => AttemptStatus::Failed,

@@ -68,7 +68,7 @@ impl RunTurn<'_> {
             duration: Span::default(),
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
-            view: node.view.clone(),
+            view: self.run.attempt_view(lease.node),
             details: Some(Arc::new(details)),
         };
         self.add_trial(lease.node, trial);

@@ -66,7 +66,11 @@ pub(crate) struct GroupRow {
 /// The scope shared by all items of a map, so that a worker builds that part of their environment
 /// only once. Built when the first item starts, and never stored.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ItemsScope(pub OnceLock<Arc<Scope>>);
+pub(crate) struct ItemsScope {
+    pub all: OnceLock<Arc<Scope>>,
+    /// Its artifacts, for steps that have `with`.
+    pub artifacts: OnceLock<Option<Arc<Scope>>>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {

@@ -105,6 +105,8 @@ pub(crate) enum EndReason {
     SectionError,
     /// A user approved or rejected the node.
     ApprovalDecided,
+    /// A value that the step names in `with` or in a placeholder is missing or unusable.
+    BindError,
 }
 
 impl EndReason {

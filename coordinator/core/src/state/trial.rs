@@ -22,7 +22,7 @@ pub(crate) struct TrialRow {
     pub duration: Span,
     pub granted_at: u64,
     pub recorded_at: u64,
-    /// Values written by its ancestors when it was granted.
+    /// Values written by its ancestors when it was granted; see `RunRow::attempt_view`.
     pub view: ValueView,
     /// Details that few trials have.
     pub details: Option<Arc<TrialDetails>>,

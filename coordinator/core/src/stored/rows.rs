@@ -70,6 +70,7 @@ numbered!(EndReason {
     FinalizerTimeout = 18,
     SectionError = 19,
     ApprovalDecided = 20,
+    BindError = 21,
 });
 
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });

@@ -3,10 +3,11 @@
 use dagmar_common::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees,
     FinalizerKind, Function, Graph, NodeKind, Placement, Resources, Return, SecretSource,
-    SectionArgument, SectionBuilder, Task, TaskCommand, VerifyError,
+    SectionBuilder, StepArgument, Task, TaskCommand, VerifyError,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
+use dagmar_common::value::Value;
 
 #[derive(Clone, Debug)]
 pub struct Step {
@@ -30,6 +31,7 @@ pub enum StepKind {
         placement: Placement,
         /// The name of a value that the task declares.
         returns: Option<String>,
+        arguments: Option<Vec<StepArgument>>,
     },
     Stub,
     Approval,
@@ -54,7 +56,7 @@ pub enum StepKind {
 pub enum Mode {
     Parallel,
     Nested {
-        with: Vec<SectionArgument>,
+        with: Vec<StepArgument>,
     },
     /// A section that a step generates in this parameter.
     Dynamic {
@@ -76,7 +78,16 @@ pub fn task(name: &str) -> Step {
     let (attempts, backoff, cpu_millis) = (1, None, 1_000);
     step(
         name,
-        StepKind::Task { attempts, backoff, cpu_millis, guarantees, mutex, placement, returns },
+        StepKind::Task {
+            attempts,
+            backoff,
+            cpu_millis,
+            guarantees,
+            mutex,
+            placement,
+            returns,
+            arguments: None,
+        },
     )
 }
 
@@ -191,6 +202,18 @@ impl Step {
     pub fn returns(mut self, name: &str) -> Self {
         if let StepKind::Task { returns, .. } = &mut self.kind {
             *returns = Some(name.to_owned());
+        }
+        self
+    }
+
+    /// Sets `with`. The names must be sorted, and `$name` refers to a parameter.
+    pub fn with(mut self, entries: &[(&str, &str)]) -> Self {
+        let argument = |&(name, text): &(&str, &str)| match text.strip_prefix('$') {
+            Some(from) => StepArgument::Parameter { name: name.into(), from: from.into() },
+            None => StepArgument::Value { name: name.into(), value: Value::infer(text) },
+        };
+        if let StepKind::Task { arguments, .. } = &mut self.kind {
+            *arguments = Some(entries.iter().map(argument).collect());
         }
         self
     }
@@ -317,9 +340,19 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
         StepKind::Stub => NodeKind::Stub,
         StepKind::Success => NodeKind::Success,
         StepKind::Fail => NodeKind::Fail,
-        StepKind::Task { attempts, backoff, cpu_millis, guarantees, mutex, placement, returns } => {
+        StepKind::Task {
+            attempts,
+            backoff,
+            cpu_millis,
+            guarantees,
+            mutex,
+            placement,
+            returns,
+            arguments,
+        } => {
             let task = Task {
                 function: Function::Process(TaskCommand::Argv(vec![step.name.clone()])),
+                arguments: arguments.clone(),
                 max_attempts: *attempts,
                 backoff: *backoff,
                 time_limit: None,

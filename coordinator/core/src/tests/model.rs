@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, SectionArgument,
+    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, StepArgument,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus::{self, Failed, Skipped, Succeeded};
@@ -116,7 +116,13 @@ impl Model<'_> {
             NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 return (Succeeded, Values::new());
             }
-            NodeKind::Task(_) => {
+            NodeKind::Task(task) => {
+                if let Some(arguments) = &self.graph.task(task).arguments {
+                    let Some(own) = resolve(arguments, &inputs) else {
+                        return (Failed, Values::new());
+                    };
+                    inputs = own;
+                }
                 let path = self.graph.path(number, node, indices);
                 let (succeeds, outputs) = (self.task_outcome)(&path);
                 self.inputs.insert(path, inputs);
@@ -146,17 +152,10 @@ impl Model<'_> {
                 if all_succeed { (Succeeded, merged) } else { (Failed, Values::new()) }
             }
             CompositeMode::Nested { body, arguments } => {
-                let mut own = inputs.clone();
-                for arguments in arguments {
-                    let value = match arguments {
-                        SectionArgument::Value { value, .. } => value.raw_json().to_owned(),
-                        SectionArgument::Parameter { from, .. } => match inputs.get(from) {
-                            Some(value) => value.clone(),
-                            None => return (Failed, Values::new()),
-                        },
-                    };
-                    own.insert(arguments.name().to_owned(), value);
-                }
+                let Some(given) = resolve(arguments, &inputs) else {
+                    return (Failed, Values::new());
+                };
+                let own = inputs.into_iter().chain(given).collect();
                 self.run_single_frame(*body, &own, &append_index(indices, 0))
             }
             CompositeMode::Dynamic { .. } => panic!("no random pipeline writes a section"),
@@ -349,4 +348,16 @@ fn evaluate_condition(
         Some(Some("failure()")) => fails,
         Some(Some(name)) => inputs.get(name).map(|value| value == "true"),
     }
+}
+
+/// The values of `with`; None if one is missing.
+fn resolve(
+    arguments: &[StepArgument],
+    inputs: &BTreeMap<String, String>,
+) -> Option<BTreeMap<String, String>> {
+    let entry = |argument: &StepArgument| match argument {
+        StepArgument::Value { name, value } => Some((name.clone(), value.raw_json().to_owned())),
+        StepArgument::Parameter { name, from } => Some((name.clone(), inputs.get(from)?.clone())),
+    };
+    arguments.iter().map(entry).collect()
 }

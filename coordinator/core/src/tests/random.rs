@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::graph::{Graph, SectionArgument};
+use dagmar_common::graph::{Graph, StepArgument};
 use dagmar_common::ids::{Fence, RunNo, SectionNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::output::OutputKind;
@@ -107,6 +107,13 @@ fn random_step(rng: &mut Rng, name: &str, depth: u32) -> Step {
             if rng.chance(30) {
                 step = step.backoff(Span::from_secs(1 + rng.below(5)));
             }
+            step = match Fence(!rng.0).hash() % 16 {
+                0 => step.with(&[]),
+                1 => step.with(&[("given", "7"), ("out0", "$word")]),
+                2 => step.with(&[("item", "$x")]),
+                3 => step.with(&[("word", "$out1")]),
+                _ => step,
+            };
             step.cpus(1_000 * (1 + rng.below(2) as u32))
         }
     }
@@ -120,8 +127,8 @@ fn random_composite(rng: &mut Rng, name: &str, depth: u32) -> Step {
     match rng.below(4) {
         0 => composite(name, Mode::Parallel, &[("left", &first), ("right", &second)]),
         1 => {
-            let value = SectionArgument::Value { name: "given".into(), value: Value::infer("7") };
-            let from = SectionArgument::Parameter { name: "out0".into(), from: parameter };
+            let value = StepArgument::Value { name: "given".into(), value: Value::infer("7") };
+            let from = StepArgument::Parameter { name: "out0".into(), from: parameter };
             let with = if rng.chance(50) { vec![value] } else { vec![value, from] };
             composite(name, Mode::Nested { with }, &[("", &first)])
         }

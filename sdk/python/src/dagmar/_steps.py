@@ -51,6 +51,8 @@ class StepOptions(TypedDict, total=False):
 class TaskOptions(StepOptions, total=False):
     """Options for steps that run code."""
 
+    parameters: Mapping[str, Any]
+    "The only parameters that the step sees (`with`). The value `$name` refers to another one."
     returns: Return | Sequence[Return]
     catalog: Catalog | Mapping[str, Any]
     secrets: Sequence[str]
@@ -230,6 +232,8 @@ class Step(_locations.Located):
         keys = {**self.keys, **{name: vars(self)[name] for name in sorted(assigned)}}
         if isinstance(keys.get("returns"), (str, Mapping)):
             keys["returns"] = [keys["returns"]]
+        if "parameters" in keys and not self._accepts_any_option:
+            keys["with"] = keys.pop("parameters")
         return keys
 
     def as_pipeline(self) -> Pipeline:
@@ -256,6 +260,8 @@ _SYNONYMS = {
     "execution_timeout": "timeout",
     "artifacts": "catalog",
     "trigger_rule": "when",
+    "inputs": "parameters",
+    "op_kwargs": "parameters",
 }
 
 _EDGE_OPTIONS = ("needs", "next", "on_failure", "terminate_with_success", "terminate_with_failure")
@@ -312,6 +318,15 @@ class PythonTask(Step):
         self.keys = {"command_type": "python", "command": command, **self.keys}
         #: A step that imports a decorated function finds this object, and unwraps it.
         self.dagmar_function = function
+
+    def copy(self, name: str, **options: Unpack[PythonOptions]) -> PythonTask:
+        """Returns another step with the same function and options, but without the edges.
+
+        For example, `fit.copy("fit_test", parameters={"df": "$test"})`.
+        """
+        step = PythonTask(name, self.dagmar_function, **options)
+        step.keys = {**self._all_keys(), **step.keys}
+        return step
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function directly, in this process."""

@@ -247,10 +247,17 @@ pub const TASK: Keys = Keys {
         key(
             "env",
             Named(&Text),
-            "Environment variables. Values are used literally, and take precedence over inherited \
-             variables and parameters.",
+            "Environment variables, which take precedence over inherited variables and parameters. \
+             `${name}` in a value is replaced by that parameter.",
         )
         .guide("reference/step-environment"),
+        key(
+            "with",
+            Named(&Any),
+            "The only parameters that the task sees. The value `$name` refers to a parameter or an \
+             upstream output, and `$$name` is the literal text `$name`.",
+        )
+        .guide("guides/parameters"),
         key(
             "working_dir",
             Text,
@@ -613,7 +620,11 @@ pub const APPROVAL: Keys = Keys {
     guide: Some("guides/approvals"),
     types: &["approval"],
     base: Some(&STEP),
-    own: &[key("message", Text, "The question that the approver sees.")],
+    own: &[key(
+        "message",
+        Text,
+        "The question that the approver sees. `${name}` is replaced by that parameter.",
+    )],
     ..Keys::new(
         "approval",
         "Approval",
@@ -845,12 +856,14 @@ pub const CATALOG: Keys = Keys {
         key(
             "put",
             List(&Text),
-            "The output artifacts: files to store in the catalog when the step ends.",
+            "The output artifacts: files to store in the catalog when the step ends. `${name}` is \
+             replaced by that parameter.",
         ),
         key(
             "get",
             List(&Text),
-            "The input artifacts: files of upstream steps to fetch before the step starts.",
+            "The input artifacts: files of upstream steps to fetch before the step starts. \
+             `${name}` is replaced by that parameter.",
         ),
         key("optional", Boolean, "Do not fail the step if an entry matches no files.")
             .default("`false`"),

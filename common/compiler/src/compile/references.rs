@@ -1,0 +1,88 @@
+//! Checks the names in `with` and in `${name}` placeholders.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::{NodeNo, SectionNo};
+
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::Spanned;
+use crate::suggest::did_you_mean;
+
+/// The names that one step takes from its scope.
+pub(super) struct StepReferences {
+    pub section: SectionNo,
+    pub node: NodeNo,
+    pub names: Vec<Spanned<String>>,
+}
+
+/// What can give values to a step, besides the parameters of the run.
+#[derive(Default)]
+struct Providers<'g> {
+    /// The names that enclosing composites give to their frames.
+    frame_names: Vec<&'g str>,
+    /// Whether any step can end before it starts.
+    has_upstream: bool,
+}
+
+pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report<'_>) {
+    // A nested or generated pipeline also sees the scope of another one.
+    let is_nested = report.files.as_ref().is_some_and(|files| files.is_nested());
+    if steps.is_empty() || is_nested || report.is_dynamic || report.has_errors() {
+        return;
+    }
+    let declared: BTreeSet<&str> = graph.parameters.iter().map(|it| it.name.as_str()).collect();
+    let returns = graph.tasks.iter().flat_map(|task| &task.returns);
+    let returned: BTreeSet<&str> = returns.map(|it| it.name.as_str()).collect();
+    for step in steps {
+        let Providers { frame_names, has_upstream } = providers(graph, step.section, step.node);
+        for reference in &step.names {
+            let name = reference.value.as_str();
+            let is_returned = returned.contains(name);
+            if declared.contains(name) || frame_names.contains(&name) || is_returned && has_upstream
+            {
+                continue;
+            }
+            let known = frame_names.iter().chain(&declared).chain(&returned).copied();
+            let suggestion = if is_returned {
+                Some("add the step that returns it to `needs`".to_owned())
+            } else if report.is_full() {
+                None
+            } else {
+                did_you_mean(name, known)
+            };
+            let name = sanitize(name);
+            // A pipeline that declares no parameters accepts any.
+            if has_upstream || declared.is_empty() {
+                let message = format!("`{name}` is not a declared parameter or upstream output");
+                let help = "declare it under `parameters`, or under `returns` in the step that \
+                            writes it";
+                report
+                    .warning(DiagnosticCode::UndeclaredReference, reference.span, message)
+                    .help(suggestion.unwrap_or_else(|| help.to_owned()));
+            } else {
+                let message = format!("unknown parameter `{name}`");
+                let help = "declare it under `parameters`; environment variables are not \
+                            substituted, and `$${` is a literal `${`";
+                report
+                    .error(DiagnosticCode::UnknownReference, reference.span, message)
+                    .help(suggestion.unwrap_or_else(|| help.to_owned()));
+            }
+        }
+    }
+}
+
+fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {
+    let mut providers = Providers::default();
+    loop {
+        let ends_section = graph.condition(section, node).is_some_and(|it| it.ends_section);
+        providers.has_upstream |= ends_section || graph.section(section).incoming(node) > 0;
+        let Some(parent) = graph.section(section).parent() else { return providers };
+        (section, node) = parent;
+        if let NodeKind::Composite(composite) = graph.section(section).kind(node) {
+            let composite = graph.composite(composite);
+            providers.frame_names.extend(composite.frame_names());
+            providers.has_upstream |= composite.is_loop();
+        }
+    }
+}

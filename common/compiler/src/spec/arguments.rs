@@ -1,0 +1,96 @@
+//! The key `with`, and the parameters that a step refers to by name.
+
+use std::collections::{BTreeSet, HashMap};
+
+use dagmar_common::graph::StepArgument;
+use dagmar_common::template::{Template, is_reference_name};
+use dagmar_common::value::Value;
+
+use super::field_reader::Fields;
+use super::parameter::check_parameter_name;
+use super::{ModeSpec, StepKind};
+use crate::diagnostic::Report;
+use crate::source::{SourceSpan, Spanned};
+use crate::yaml::{View, Yaml, to_value};
+
+/// The keys that can refer to parameters.
+const REFERRING_KEYS: [&str; 4] = ["with", "catalog", "env", "message"];
+/// How far below such a key a reference can be: `catalog: {put: [NAME]}`.
+const REFERENCE_DEPTH_MAX: u32 = 2;
+
+/// Reads `with`, sorted by name. `$name` refers to a parameter, and `$$` escapes the dollar sign.
+pub(super) fn read(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Vec<StepArgument>> {
+    let map = fields.get("with")?.map(report)?;
+    let mut arguments = Vec::new();
+    for (name, value) in map.iter() {
+        if !check_parameter_name(name, report) {
+            continue;
+        }
+        let Some(value) = to_value(value, report) else { continue };
+        let (name, text) = (name.value.to_owned(), value.as_text().unwrap_or_default());
+        arguments.push(match (source_in(&text), text.strip_prefix("$$")) {
+            (Some(from), _) => StepArgument::Parameter { name, from: from.to_owned() },
+            (None, Some(rest)) => {
+                StepArgument::Value { name, value: Value::text(&format!("${rest}")) }
+            }
+            (None, None) => StepArgument::Value { name, value },
+        });
+    }
+    arguments.sort_by(|a, b| a.name().cmp(b.name()));
+    Some(arguments)
+}
+
+/// The name in `$name` or `${name}`, if that is the whole text.
+fn source_in(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix('$')?;
+    let braced = rest.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+    Some(braced.unwrap_or(rest)).filter(|name| is_reference_name(name))
+}
+
+/// The names that a step takes from its scope, each with a place where it is written. One that
+/// comes from the `env` of the whole file gets `step`.
+pub(super) fn references(
+    kind: &StepKind<'_>,
+    fields: &Fields<'_>,
+    step: SourceSpan,
+) -> Vec<Spanned<String>> {
+    let names: BTreeSet<&str> = match kind {
+        StepKind::Task(task) => task.referenced_names().collect(),
+        StepKind::Approval { message } => {
+            Template(message).placeholders().map(|placeholder| placeholder.name()).collect()
+        }
+        StepKind::Composite(composite) => match &composite.mode {
+            ModeSpec::Nested { arguments } | ModeSpec::Dynamic { arguments, .. } => {
+                arguments.iter().filter_map(StepArgument::source).collect()
+            }
+            _ => BTreeSet::new(),
+        },
+        _ => BTreeSet::new(),
+    };
+    if names.is_empty() {
+        return Vec::new();
+    }
+    let mut spans = HashMap::new();
+    for field in REFERRING_KEYS.iter().filter_map(|key| fields.get(key)) {
+        locate(field.value, REFERENCE_DEPTH_MAX, &mut spans);
+    }
+    let located = |name: &str| Spanned {
+        value: name.to_owned(),
+        span: spans.get(name).copied().unwrap_or(step),
+    };
+    names.into_iter().map(located).collect()
+}
+
+fn locate<'t>(yaml: Yaml<'t>, depth: u32, spans: &mut HashMap<&'t str, SourceSpan>) {
+    match yaml.view() {
+        View::Scalar(scalar) => {
+            let names = Template(scalar.text).placeholders().map(|placeholder| placeholder.name());
+            for name in names.chain(source_in(scalar.text)) {
+                spans.entry(name).or_insert(scalar.span);
+            }
+        }
+        View::List(list) if depth > 0 => list.iter().for_each(|it| locate(it, depth - 1, spans)),
+        View::Map(map) if depth > 0 => map.iter().for_each(|(_, it)| locate(it, depth - 1, spans)),
+        _ => {}
+    }
+}

@@ -1,0 +1,215 @@
+//! What a step takes from its scope by name: the arguments in `with`, and the placeholders in its
+//! catalog names and `env`.
+
+use std::sync::Arc;
+
+use thiserror::Error;
+
+use super::Task;
+use crate::error::sanitize;
+use crate::limits::SUBSTITUTED_BYTES_MAX;
+use crate::scope::ValueView;
+use crate::template::{Template, TemplateError, ValueLookup};
+use crate::value::Value;
+
+/// One entry of `with`: a literal, or a parameter of the step's scope.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum StepArgument {
+    Value { name: String, value: Value },
+    Parameter { name: String, from: String },
+}
+
+/// A task with the values of one scope.
+#[derive(Clone, Debug)]
+pub struct BoundTask {
+    /// Its catalog names are plain patterns. The values of its `env` are still templates, in which
+    /// only the placeholders that need a worker are left.
+    pub task: Arc<Task>,
+    /// The only parameters that the step sees, if it has `with`.
+    pub arguments: Option<ValueView>,
+}
+
+/// Why a step cannot start in its scope.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum BindError {
+    #[error("parameter `{from}` not found (needed for `{name}` in `with`)")]
+    NoParameter { name: String, from: String },
+    #[error("cannot substitute `{template}` in `{key}`: {reason}")]
+    Template { key: &'static str, template: String, reason: TemplateError },
+}
+
+impl BindError {
+    /// `key` is the key of the pipeline file that holds the template.
+    pub fn in_template(key: &'static str, template: &str, reason: TemplateError) -> Self {
+        BindError::Template { key, template: sanitize(template), reason }
+    }
+}
+
+impl StepArgument {
+    pub fn name(&self) -> &str {
+        match self {
+            StepArgument::Value { name, .. } | StepArgument::Parameter { name, .. } => name,
+        }
+    }
+
+    /// The parameter that it refers to.
+    pub fn source(&self) -> Option<&str> {
+        match self {
+            StepArgument::Value { .. } => None,
+            StepArgument::Parameter { from, .. } => Some(from),
+        }
+    }
+
+    pub fn resolve(&self, scope: ValueLookup<'_>) -> Result<Value, BindError> {
+        match self {
+            StepArgument::Value { value, .. } => Ok(value.clone()),
+            StepArgument::Parameter { name, from } => scope(from)
+                .ok_or_else(|| BindError::NoParameter { name: name.clone(), from: from.clone() }),
+        }
+    }
+
+    pub fn resolve_all(arguments: &[Self], scope: ValueLookup<'_>) -> Result<ValueView, BindError> {
+        arguments.iter().try_fold(ValueView::default(), |view, argument| {
+            Ok(view.with(&argument.name().into(), 0, argument.resolve(scope)?))
+        })
+    }
+}
+
+impl Task {
+    /// False if the task is the same in every scope, and sees all of it.
+    pub fn needs_binding(&self) -> bool {
+        self.arguments.is_some() || self.templates().any(|template| !template.is_plain())
+    }
+
+    /// The entry of `with` that has this name.
+    pub fn argument(&self, name: &str) -> Option<&StepArgument> {
+        let arguments = self.arguments.as_deref()?;
+        let index = arguments.binary_search_by(|argument| argument.name().cmp(name)).ok()?;
+        arguments.get(index)
+    }
+
+    /// The names that placeholders take from the scope, and not from `with`.
+    pub fn substituted_names(&self) -> impl Iterator<Item = &str> {
+        let names = self.templates().flat_map(Template::placeholders).map(|it| it.name());
+        names.filter(|name| self.argument(name).is_none())
+    }
+
+    /// All names that the task takes from its scope.
+    pub fn referenced_names(&self) -> impl Iterator<Item = &str> {
+        let sources = self.arguments.iter().flatten().filter_map(StepArgument::source);
+        sources.chain(self.substituted_names())
+    }
+
+    /// Resolves `with` and substitutes the placeholders, which look in `with` before the scope.
+    pub fn bind(self: &Arc<Self>, scope: ValueLookup<'_>) -> Result<BoundTask, BindError> {
+        let arguments = self.arguments.as_deref().map(|all| StepArgument::resolve_all(all, scope));
+        let arguments = arguments.transpose()?;
+        if self.templates().all(Template::is_plain) {
+            return Ok(BoundTask { task: Arc::clone(self), arguments });
+        }
+        let values = |name: &str| match arguments.as_ref().and_then(|view| view.get(name)) {
+            Some((_, value)) => Some(value.clone()),
+            None => scope(name),
+        };
+        let (mut task, mut budget) = (Task::clone(self), SUBSTITUTED_BYTES_MAX);
+        let patterns = task.catalog.get.iter_mut().chain(&mut task.catalog.put);
+        let variables = task.environment.env.iter_mut().map(|(_, value)| value);
+        for pattern in patterns.filter(|text| !Template(text).is_plain()) {
+            let result =
+                Template(pattern).to_pattern(&values).and_then(|it| charge(it, &mut budget));
+            *pattern = result.map_err(|error| BindError::in_template("catalog", pattern, error))?;
+        }
+        for value in variables.filter(|text| !Template(text).is_plain()) {
+            let result = self.bind_variable(value, &values).and_then(|it| charge(it, &mut budget));
+            *value = result.map_err(|error| BindError::in_template("env", value, error))?;
+        }
+        Ok(BoundTask { task: Arc::new(task), arguments })
+    }
+
+    /// Leaves a template that needs a worker as it is. The worker has only the step's parameters.
+    fn bind_variable(&self, text: &str, values: ValueLookup<'_>) -> Result<String, TemplateError> {
+        if let Some(value) = Template(text).to_variable(values)? {
+            return Ok(Template::escape(&value));
+        }
+        let mut names = Template(text).placeholders().map(|placeholder| placeholder.name());
+        match names.find(|name| self.arguments.is_some() && self.argument(name).is_none()) {
+            Some(name) => Err(TemplateError::NotPassed(name.to_owned())),
+            None => Ok(text.to_owned()),
+        }
+    }
+
+    /// The patterns of the files that an attempt may have found, given its recorded parameters.
+    pub fn recorded_input_patterns(&self, recorded: ValueLookup<'_>) -> Vec<String> {
+        let declared = self.catalog.get.iter();
+        let declared = declared.filter_map(|text| match Template(text) {
+            template if template.is_plain() => Some(text.clone()),
+            template => template.to_pattern(recorded).ok(),
+        });
+        declared.chain(self.catalog.on_demand.iter().cloned()).collect()
+    }
+
+    fn templates(&self) -> impl Iterator<Item = Template<'_>> {
+        let variables = self.environment.env.iter().map(|(_, value)| value);
+        self.catalog.get.iter().chain(&self.catalog.put).chain(variables).map(|it| Template(it))
+    }
+}
+
+/// Bounds the text that all templates of one task produce.
+fn charge(text: String, budget: &mut usize) -> Result<String, TemplateError> {
+    *budget = budget.checked_sub(text.len()).ok_or(TemplateError::TooLong)?;
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Digest;
+    use crate::large_value;
+
+    fn scope(name: &str) -> Option<Value> {
+        match name {
+            "city" => Some(Value::text("Oslo")),
+            "rate" => Some(Value::text("${city}")),
+            "large" => Some(large_value::reference(Digest::of(b"x"), 20_000)),
+            _ => None,
+        }
+    }
+
+    fn task(with: Option<(&str, &str)>, put: &str, variable: &str) -> Arc<Task> {
+        let argument = |(name, from): (&str, &str)| StepArgument::Parameter {
+            name: name.into(),
+            from: from.into(),
+        };
+        let mut task = Task { arguments: with.map(|it| vec![argument(it)]), ..Task::default() };
+        task.catalog.put.push(put.to_owned());
+        task.environment.env.push(("A".to_owned(), variable.to_owned()));
+        Arc::new(task)
+    }
+
+    #[test]
+    fn placeholders_look_in_with_before_the_scope() {
+        let task = task(Some(("rate", "city")), "${rate}/${city}", "${rate}");
+        assert_eq!(task.referenced_names().collect::<Vec<_>>(), ["city", "city"]);
+        let bound = task.bind(&scope).unwrap();
+        assert_eq!(bound.task.catalog.put, ["Oslo/Oslo"]);
+        assert_eq!(bound.task.environment.env[0].1, "Oslo");
+        assert_eq!(bound.arguments.map(|view| view.count()), Some(1));
+    }
+
+    #[test]
+    fn the_worker_does_not_substitute_a_value_again() {
+        let bound = task(None, "a", "${rate}").bind(&scope).unwrap();
+        let variable = Template(&bound.task.environment.env[0].1);
+        assert_eq!(variable.to_delivered_variable(&scope, &scope).as_deref(), Ok("${city}"));
+    }
+
+    #[test]
+    fn a_worker_can_only_substitute_what_the_step_gets() {
+        let bind = |with| task(with, "a", "${large}").bind(&scope);
+        assert_eq!(bind(None).unwrap().task.environment.env[0].1, "${large}");
+        assert!(bind(Some(("large", "large"))).is_ok());
+        let reason = TemplateError::NotPassed("large".to_owned());
+        let expected = BindError::in_template("env", "${large}", reason);
+        assert_eq!(bind(Some(("city", "city"))).unwrap_err(), expected);
+    }
+}
