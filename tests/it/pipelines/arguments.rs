@@ -58,8 +58,8 @@ fn one_function_is_called_with_different_inputs() {
     let pipeline = "
 parameters: {small: 2, large: 30}
 steps:
-  a: {command_type: python, command: 'lambda n: n * 2', with: {n: $small}, returns: [a]}
-  b: {command_type: python, command: 'lambda n: n * 2', with: {n: $large}, returns: [b]}
+  a: {command_type: python-lambda, command: 'lambda n: n * 2', with: {n: $small}, returns: [a]}
+  b: {command_type: python-lambda, command: 'lambda n: n * 2', with: {n: $large}, returns: [b]}
   both: {needs: [a, b], command: echo $a $b}
 ";
     locally_and_on_a_cluster(pipeline, |dagmar| {

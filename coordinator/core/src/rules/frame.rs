@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::scope::ValueView;

@@ -55,7 +55,7 @@ impl RunTurn<'_> {
                 && self.may_proceed(first + target.0)
             {
                 let join = self.evaluate_join(first + target.0);
-                // A plain task only joins a queue. Other nodes may end at once and add agenda items,
+                // A plain task only joins a queue. Others may end at once and add agenda items,
                 // which go first: this keeps the agenda as short as the longest path.
                 let only_enqueues = self.run.is_plain_task(target_kind)
                     && matches!(join, JoinResult::Run)
