@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::scope::ValueView;
@@ -89,7 +88,7 @@ impl RunTurn<'_> {
             if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
                 let is_head = rows.is_head(no);
                 let only_enqueues = is_head
-                    && matches!(rows.kind(no), NodeKind::Task(_))
+                    && self.run.is_plain_task(rows.kind(no))
                     && self.run.condition(first + no.0).is_none()
                     && self.reusable_record(first + no.0).is_none();
                 if !only_enqueues && cursor < length {
