@@ -31,18 +31,6 @@ pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
     (OutputKind::CacheStatus.key(""), Value::from_json(&status))
 }
 
-/// The directory of serialized Python objects: one subdirectory per parameter, with one file per
-/// map item.
-const OBJECTS_DIR: &str = ".dagmar/objects/";
-
-/// The directory of the files that a step's code requests at run time. It cannot collide with an
-/// object, since parameter names have no spaces.
-pub const REQUESTED_FILES_DIR: &str = ".dagmar/objects/of the run";
-
-/// The directory of links to the files that a step's code has put, since the code may delete the
-/// originals.
-pub const PUT_LINKS_DIR: &str = ".dagmar/objects/of the step";
-
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 
 /// What one `put` has stored.
@@ -80,16 +68,6 @@ pub fn file_request(path: &str) -> OutputValue {
     OutputValue { key, value: Value::from_raw_json("null"), source: OutputSource::File }
 }
 
-/// The directory of an object that a function returns as the parameter `name`.
-pub fn object_dir(name: &str) -> String {
-    format!("{OBJECTS_DIR}{name}")
-}
-
-/// The pattern of all objects.
-pub fn all_objects_pattern() -> String {
-    format!("{OBJECTS_DIR}**")
-}
-
 /// True for a pattern without wildcards.
 pub fn is_literal(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)
@@ -99,11 +77,6 @@ pub fn is_literal(pattern: &str) -> bool {
 pub fn literal_prefix(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
     pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
-}
-
-/// True for the file or pattern of an object, which users never have to list.
-pub fn is_object(path: &str) -> bool {
-    path.starts_with(OBJECTS_DIR)
 }
 
 impl ArtifactFile {

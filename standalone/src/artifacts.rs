@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::RunLog;
-use dagmar_common::artifact::{ArtifactFile, is_object};
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::RunId;
@@ -129,7 +129,6 @@ fn overwritten_by(
         .filter_map(|it| dagmar_common::artifact::PathPattern::new(it).ok())
         .collect();
     let files = available.filter(|file| patterns.iter().any(|it| it.matches(&*file.path)));
-    let files = files.filter(|file| !is_object(&file.path));
     files
         .filter_map(|file| Some((file.path.clone(), unsaved_path(project, &file, &directory)?)))
         .collect()

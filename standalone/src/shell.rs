@@ -62,7 +62,6 @@ impl StepShell {
         task.returns.clear();
         if is_in_place {
             task.catalog.get.clear();
-            task.catalog.on_demand.clear();
         }
         let graph = graph::encode(&step.graph).into();
         let recorded = Submission::from_record(record, graph, new_request_id()?);

@@ -150,7 +150,7 @@ steps:
       for name in records worker certificate.pem; do cat ../../$name && exit 3; done
       ls ../../blobs && exit 4
       tr '\\0' '\\n' < /proc/$PPID/environ | grep SECRET && exit 5
-      mkdir -p $DAGMAR_OBJECTS || exit 6
+      touch $DAGMAR_SCRATCH/mine || exit 6
       echo n=1 >> $DAGMAR_OUTPUT
     catalog: {put: [file]}
     returns: [n]

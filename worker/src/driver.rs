@@ -94,7 +94,7 @@ impl WorkerDriver {
     ) -> io::Result<WorkerDriver> {
         config.secret_caches = stages.secret_caches();
         config.read_large_value = stages.large_value_reader();
-        config.workspaces = stages.workspaces().to_owned();
+        config.attempts = Some(stages.attempts());
         stages.set_environment(config.secret_variables());
         let (sender, reports) = unbounded();
         let report_sender = ReportSender { reports: sender, wake: Arc::new(wake) };
@@ -225,6 +225,7 @@ impl WorkerDriver {
         if let Some(locks) = &mut self.stages.locks {
             self.inputs.iter().for_each(|input| locks.observe(input));
         }
+        self.inputs.iter_mut().try_for_each(|input| self.stages.observe(input))?;
         self.agent.turn(now, &mut self.inputs, &mut self.outputs);
         for output in self.outputs.drain(..) {
             match output {

@@ -18,7 +18,6 @@ use ancestors::Lineage;
 pub use claim::Blocker;
 use claim::{Claim, ClaimTable, Decision};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_common::artifact::is_object;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::StartTrial;
@@ -259,10 +258,10 @@ impl Request {
     }
 }
 
-/// The patterns of files in the directory of a trial. Objects are in a directory of their own.
+/// The patterns of files in the directory of a trial.
 fn declared_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
     let catalog = &start.task.catalog;
-    catalog.get.iter().chain(&catalog.put).filter(|pattern| !is_object(pattern))
+    catalog.get.iter().chain(&catalog.put)
 }
 
 fn deadlock_error(step: &str, holder: &str) -> Error {

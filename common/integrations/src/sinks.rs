@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::artifact::{ArtifactFile, is_object};
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::Digest;
@@ -72,7 +72,7 @@ impl EndedRun<'_> {
         let mut collect = |values: &[(Arc<str>, Value)]| {
             let files =
                 values.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-            let files = files.filter(|file| file.is_stored && !is_object(&file.path));
+            let files = files.filter(|file| file.is_stored);
             artifacts.extend(files.map(|file| (file.path.clone(), file)));
         };
         self.for_each_node(|node| {

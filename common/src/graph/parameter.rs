@@ -117,19 +117,25 @@ impl ParameterKinds {
     /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
     /// type, the type is inferred: declarations constrain user input, not step outputs.
     pub fn parse(&self, name: &str, text: &str) -> Value {
-        self.kind(name).parse(text).unwrap_or_else(|| Value::infer(text))
+        self.kind(name).parse(text).unwrap_or_else(|| self.infer(name, text))
     }
 
     /// The same for the text of a variable such as `DAGMAR_PRM_x`.
     pub fn parse_variable(&self, name: &str, text: &str) -> Value {
-        self.kind(name).parse_variable(text).unwrap_or_else(|| Value::infer(text))
+        self.kind(name).parse_variable(text).unwrap_or_else(|| self.infer(name, text))
+    }
+
+    /// A path stays a text, even if it looks like a number.
+    fn infer(&self, name: &str, text: &str) -> Value {
+        let is_path = self.kind(name).is_data() && !text.starts_with(['"', '[']);
+        if is_path { Value::text(text) } else { Value::infer(text) }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ParameterKind)> {
         self.0.iter()
     }
 
-    fn kind(&self, name: &str) -> ParameterKind {
+    pub fn kind(&self, name: &str) -> ParameterKind {
         self.0.get(name).copied().unwrap_or_default()
     }
 }

@@ -1,30 +1,11 @@
-//! Propagates to each task what it must know about the others: their secrets and returned objects.
+//! Propagates to each task what it must know about the others: their secrets.
 
 use std::collections::BTreeSet;
 
-use super::{Function, SecretSource, Task, TaskCommand};
-use crate::artifact;
+use super::{SecretSource, Task};
 
-/// Lets each task mask the secrets of all others, and get their objects if it is a function.
+/// Lets each task mask the secrets of all others, which may appear in its environment or files.
 pub fn propagate_between_tasks(tasks: &mut [Task]) {
-    mask_all_secrets(tasks);
-    share_objects(tasks);
-}
-
-fn share_objects(tasks: &mut [Task]) {
-    let pattern = artifact::all_objects_pattern();
-    for task in tasks {
-        let function = &task.function;
-        if matches!(function, Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)))
-            && !task.catalog.get.contains(&pattern)
-        {
-            task.catalog.get.push(pattern.clone());
-        }
-    }
-}
-
-/// Other tasks' secrets may appear in a task's environment or files.
-fn mask_all_secrets(tasks: &mut [Task]) {
     let mut all: Vec<(SecretSource, BTreeSet<String>)> = Vec::new();
     for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
         match all.iter_mut().find(|(known, _)| known == source) {

@@ -194,7 +194,7 @@ pub enum ReturnKind {
     Json,
     /// A parameter that is also a metric of the step.
     Metric,
-    /// Any Python object. It is passed in a file, and the parameter only names its type.
+    /// Any Python object. It is pickled, and the parameter refers to the blob.
     Object,
 }
 
@@ -250,9 +250,6 @@ impl PythonEnvironment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,
-    /// Optional files that the task's code requests at run time. They are staged in a separate
-    /// directory.
-    pub on_demand: Vec<String>,
     pub put: Vec<String>,
     /// A pattern without matches is not an error.
     pub is_optional: bool,
@@ -265,9 +262,9 @@ impl Catalog {
         self.input_patterns().next().is_none() && self.put.is_empty()
     }
 
-    /// The patterns of all files that the task may find.
+    /// The patterns of the files that the task declares as inputs.
     pub fn input_patterns(&self) -> impl Iterator<Item = &String> {
-        self.get.iter().chain(&self.on_demand)
+        self.get.iter()
     }
 }
 

@@ -139,7 +139,6 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     add("returns", returns.collect::<Vec<_>>().join(", "));
     add("catalog get", task.catalog.get.join(", "));
     add("catalog put", task.catalog.put.join(", "));
-    add("get_from_catalog", task.catalog.on_demand.join(", "));
     add("secrets", task.secrets.names.join(", "));
     add("get_secret", task.secrets.on_demand.join(", "));
     if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dagmar_common::artifact::{PathPattern, is_literal, is_object};
+use dagmar_common::artifact::{PathPattern, is_literal};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 
@@ -58,9 +58,9 @@ fn written_files(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
         NodeKind::Task(task) => {
             let catalog = &graph.task(task).catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.on_demand);
+            let inputs = catalog.get.iter().filter(|_| has_several);
             let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
-            written.filter(|name| is_literal(name) && !is_object(name)).cloned().collect()
+            written.filter(|name| is_literal(name)).cloned().collect()
         }
         NodeKind::Composite(composite) => {
             let sections = graph.composite(composite).sections().into_iter();

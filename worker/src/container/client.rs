@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::env;
 use std::fs::{self, OpenOptions};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ use super::images;
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
 use super::terminal::{self, forward_stdin};
+use crate::stages::MOUNTS_FILE;
 use crate::task::{exported_variables, outputs, variables};
 
 /// Variables that name the trial's files to mount read-only.
@@ -26,9 +29,6 @@ const INPUT_FILES: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAI
 
 /// The variable that names the trial's output file, which is mounted writable.
 const OUTPUT: &str = "DAGMAR_OUTPUT";
-
-/// The variable that names the directory of the step's Python objects.
-const OBJECTS: &str = "DAGMAR_OBJECTS";
 
 /// How often to check that the supervisor is still alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -168,12 +168,14 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
     }));
     let inputs = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
     mounts.extend(inputs.map(|path| bind(&path, true)));
-    if let Some(objects) = env::var_os(OBJECTS).map(PathBuf::from) {
-        if spec.puts_objects {
-            fs::create_dir_all(&objects)?;
-        }
-        mounts.extend(objects.exists().then(|| bind(&objects, false)));
+    if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {
+        mounts.push(bind(&scratch, false));
+        let inputs = fs::read(scratch.join(MOUNTS_FILE)).unwrap_or_default();
+        let inputs = inputs.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+        mounts.extend(inputs.map(|path| bind(Path::new(OsStr::from_bytes(path)), true)));
     }
+    let socket = env::var_os(variables::DATA_SOCKET).map(PathBuf::from);
+    mounts.extend(socket.as_deref().and_then(Path::parent).map(|directory| bind(directory, true)));
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
         OpenOptions::new().append(true).create(true).open(&output)?;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::is_object;
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use serde::{Deserialize, Serialize};
@@ -22,7 +21,8 @@ pub struct ContainerSpec {
     pub image: String,
     /// The digest of the image that the step used in the run that is being repeated.
     pub recorded_image: Option<String>,
-    /// The directory of the trial: the only one of the host that the container can change.
+    /// The directory of the trial: besides the scratch directory, the only one of the host that
+    /// the container can change.
     pub project: PathBuf,
     pub working_dir: PathBuf,
     /// Paths in that directory that appear empty in the container.
@@ -33,8 +33,6 @@ pub struct ContainerSpec {
     pub tools: Option<PathBuf>,
     /// The variables that the step declares. The worker's other variables are not passed in.
     pub variables: BTreeSet<String>,
-    /// Whether the step publishes Python objects.
-    pub puts_objects: bool,
     pub cpu_millis: u32,
     /// In bytes; 0: no limit.
     pub memory: u64,
@@ -61,7 +59,6 @@ impl ContainerSpec {
             library: library.to_owned(),
             tools: None,
             variables: variables::declared_by(task),
-            puts_objects: task.catalog.put.iter().any(|pattern| is_object(pattern)),
             cpu_millis: task.resources.cpu_millis,
             memory: amount_of(&task.placement.amounts, MEMORY),
         }

@@ -65,7 +65,9 @@ pub fn recover(
         let is_readable = entry.is_some()
             || !output.exists() && !exported_variables::exports_path(&output).exists();
         let running = restore_running(config, entry, None, output, None);
-        if !started_fences.contains(fence) || !is_readable || running.publishes {
+        // Its inputs would have to be checked.
+        let has_inputs = running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());
+        if !started_fences.contains(fence) || !is_readable || running.publishes || has_inputs {
             return false;
         }
         trials.running.insert(*fence, running);

@@ -19,7 +19,7 @@ use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
-use crate::stages::EndedTrial;
+use crate::stages::{EndedTrial, names_data};
 use crate::supervisor::SupervisorMessage;
 use crate::task::{outputs, secrets};
 use crate::trial_records::RecordedProcess;
@@ -141,7 +141,9 @@ impl Listener {
         let fence = Fence(exited.fence);
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         let Some(running) = self.shared.trials().remove(fence) else { return };
-        let (status, mut outputs, message) = match status_of(exited) {
+        let exit_status = status_of(exited);
+        let has_output_files = exit_status == Some(TrialStatus::Succeeded);
+        let (status, mut outputs, message) = match exit_status {
             None => {
                 self.shared.logs.finish(fence, exited.omitted, false);
                 running.remove_outputs();
@@ -149,11 +151,6 @@ impl Listener {
                 return;
             }
             Some(TrialStatus::Succeeded) => {
-                // A trial that publishes files needs its output files until it is published.
-                if !running.publishes {
-                    self.reported_outputs
-                        .push((running.output.clone(), running.parameters.is_some()));
-                }
                 collect_outputs(&running, &|bytes| {
                     let text = LogText {
                         stream: LogStream::Stderr,
@@ -197,7 +194,14 @@ impl Listener {
             log: finished.location,
             last_lines: last_lines_with(&finished, &message).into(),
         };
-        let publishes = running.publishes || outputs::needs_catalog(&outcome.outputs);
+        let publishes = running.publishes
+            || outputs::needs_catalog(&outcome.outputs)
+            || outcome.outputs.iter().any(|output| names_data(output, &running.kinds))
+            || running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());
+        // A trial that publishes files needs its output files until it is published.
+        if has_output_files && !publishes {
+            self.reported_outputs.push((running.output.clone(), running.parameters.is_some()));
+        }
         let report = if publishes && status != TrialStatus::Cancelled {
             let (task, directory) = running.task_and_dir;
             let (output, workspace) = (running.output, running.workspace);

@@ -14,11 +14,11 @@ use std::time::Instant;
 
 pub(super) use adopt::restore_running;
 pub use config::ExecutorConfig;
-use dagmar_common::artifact::is_object;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::limits::LOG_BYTES_MAX;
+use dagmar_common::scope::Scope;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
@@ -35,7 +35,7 @@ use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::segments::LogStore;
-use crate::stages::{EndedTrial, Workspace, objects_dir, task_directory};
+use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
 use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
@@ -56,7 +56,7 @@ pub struct TrialRunner {
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
     secret_caches: Arc<SecretCaches>,
-    workspaces: PathBuf,
+    attempts: Option<Attempts>,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
@@ -155,7 +155,7 @@ impl TrialRunner {
             python,
             environment: config.secret_variables(),
             secret_caches: config.secret_caches.clone(),
-            workspaces: config.workspaces.clone(),
+            attempts: config.attempts.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
@@ -290,12 +290,17 @@ impl TrialRunner {
             return Err(StartRefusal::Returned(None));
         }
         let lock = self.mutex_lock(start)?;
+        let mut own_variables = PackedStrings::new();
+        let attempt = self.attempts.as_ref().map(|it| it.begin(start, &mut own_variables));
+        let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
+        let attempt = attempt.transpose().map_err(write_failed)?;
         let variables = &line.variables(&start.task, &self.environment, &secrets.variables);
         let pending = &mut trials.pending_requests;
         let prepared =
             trials.environments.prepare(start, line.collects_exports, variables, pending);
         let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
         let TrialEnvironment { key, id: environment_id, mut additions, output } = prepared;
+        own_variables.view().iter().for_each(|entry| _ = additions.push(entry.to_bytes()));
         trials.gpus.add_variable(start, &mut additions);
         let project_dir = (project, workspace.is_some());
         let python = (&self.python, line.virtual_env.as_ref());
@@ -304,7 +309,7 @@ impl TrialRunner {
             trials.cold_steps.request_fork(python, start, project_dir, &mut additions, spawns)
         });
         let directory = self.working_dir_of(start, workspace.as_ref());
-        let publishes = self.publishes(start, workspace.as_ref(), &output)?;
+        let publishes = publishes(start, workspace.as_ref(), &output)?;
         push_lock_and_secrets(fence, lock.as_ref(), &secrets.values, spawns);
         spawns.push(&Request::Spawn(Spawn {
             fence: fence.0,
@@ -322,7 +327,7 @@ impl TrialRunner {
         let running = RunningTrial {
             key,
             output,
-            parameters: line.collects_exports.then(|| start.scope.clone()),
+            parameters: line.collects_exports.then(|| given_parameters(start, attempt.as_deref())),
             returns: start.task.returns.clone(),
             masks: secrets.masks(),
             kinds: Arc::clone(&start.kinds),
@@ -333,6 +338,7 @@ impl TrialRunner {
             task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
             publishes,
             workspace,
+            attempt,
         };
         trials.running.insert(fence, running);
         Ok(())
@@ -377,25 +383,6 @@ impl TrialRunner {
     /// The directory to which the working directory of a task is relative.
     fn base_dir<'a>(&'a self, workspace: Option<&'a Workspace>) -> &'a Path {
         workspace.map_or(&self.project, Workspace::path)
-    }
-
-    /// Whether the trial goes through the publishing stage when it ends.
-    fn publishes(
-        &self,
-        start: &StartTrial,
-        workspace: Option<&Workspace>,
-        output: &Path,
-    ) -> Result<bool, StartRefusal> {
-        if !start.task.catalog.put.is_empty() {
-            // While this file exists, an unread exit is not an outcome: the artifacts are not
-            // stored.
-            exported_variables::recreate(output)
-                .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
-            return Ok(true);
-        }
-        let gets_objects = start.task.catalog.get.iter().any(|pattern| is_object(pattern));
-        let has_objects = || objects_dir(&self.workspaces, start.fence).exists();
-        Ok(start.task.cache || workspace.is_some() || (gets_objects && has_objects()))
     }
 
     /// The lock that the supervisor must hold for a trial with a mutex: its file and its holder.
@@ -463,6 +450,25 @@ impl TrialRunner {
             warn!("cannot reach the supervisor: {error}");
         }
     }
+}
+
+/// Whether a trial goes through the publishing stage, whatever it does.
+fn publishes(
+    start: &StartTrial,
+    workspace: Option<&Workspace>,
+    output: &Path,
+) -> Result<bool, StartRefusal> {
+    if !start.task.catalog.put.is_empty() {
+        // While this file exists, an unread exit is not an outcome: the artifacts are not stored.
+        exported_variables::recreate(output)
+            .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
+        return Ok(true);
+    }
+    Ok(start.task.cache || workspace.is_some() || returns_data(&start.task))
+}
+
+fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {
+    attempt.map_or_else(|| start.scope.clone(), Attempt::given_parameters)
 }
 
 fn recorded_trial(start: &StartTrial) -> RecordedTrial {

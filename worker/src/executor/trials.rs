@@ -19,7 +19,7 @@ use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
 use crate::logs::segments::LogStore;
-use crate::stages::{EndedTrial, Workspace};
+use crate::stages::{Attempt, EndedTrial, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
@@ -100,6 +100,7 @@ pub(super) struct RunningTrial {
     pub(super) publishes: bool,
     /// Removed with this value, however the trial ends.
     pub(super) workspace: Option<Workspace>,
+    pub(super) attempt: Option<Arc<Attempt>>,
 }
 
 impl RunningTrial {

@@ -42,6 +42,8 @@ pub struct PutSource<'a> {
     pub disposable: Option<&'a Path>,
     /// Hard links to files that the step's code has put, and may have deleted since.
     pub preserved: Option<&'a Path>,
+    /// The canonical paths of the step's shared inputs. Links into them are stored by content.
+    pub inputs: &'a [PathBuf],
     pub masks: Option<&'a Masks>,
 }
 
@@ -54,6 +56,7 @@ impl<'a> PutSource<'a> {
             project: None,
             disposable: None,
             preserved: None,
+            inputs: &[],
             masks: None,
         }
     }
@@ -120,7 +123,7 @@ impl<'a> OutputWriter<'a> {
                             && step.is_project_file(&directory.join(path))
                     }
                 };
-                let matches = Matches::new(&pattern, directory, step.has_succeeded)?;
+                let matches = Matches::following(&pattern, directory, step.has_succeeded, step.inputs)?;
                 has_match |= matches.is_directory();
                 let mut matches = matches
                     .inspect(|_| has_match = true)

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
-use super::workspaces::{PreparedWorkspace, Workspaces, objects_dir, trial_of};
+use super::workspaces::{PreparedWorkspace, Workspaces, trial_of};
 use crate::path_locks::PathLock;
 
 /// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
@@ -25,7 +25,7 @@ pub(super) enum Job {
         is_awaited: Arc<AtomicBool>,
         lock: Option<PathLock>,
     },
-    /// Removes a workspace, unless it is a copy that can serve another trial.
+    /// Removes a scratch directory, or a workspace unless it is a copy that can serve another trial.
     Remove(PathBuf, Option<Box<ProjectCopy>>),
 }
 
@@ -90,7 +90,6 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                 None => workspaces.remove(&path),
             }
             if let Some(fence) = trial_of(&path) {
-                workspaces.remove(&objects_dir(&workspaces.directory, fence));
                 workspaces.remove(&workspaces.checkpoint_dir(fence));
             }
             None
@@ -105,6 +104,11 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                 workspace.iter().for_each(|prepared| workspaces.remove(&prepared.path));
                 return Some(JobResult::CacheHit(outcome));
             }
+            let prepared = prepared.and_then(|workspace| {
+                let remove = |_: &Error| workspace.iter().for_each(|it| workspaces.remove(&it.path));
+                workspaces.prepare_inputs(&start).inspect_err(remove)?;
+                Ok(workspace)
+            });
             Some(JobResult::Prepared(start, prepared, lock))
         }
         Job::Publish { outcome, mut ended, is_awaited, lock } => {

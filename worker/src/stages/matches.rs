@@ -40,15 +40,25 @@ enum State {
 
 impl<'a> Matches<'a> {
     pub fn new(pattern: &'a PathPattern, directory: &Path, is_strict: bool) -> Result<Self, Error> {
+        Matches::following(pattern, directory, is_strict, &[])
+    }
+
+    /// Also follows links to the canonical paths in `inputs`, and to anything below them.
+    pub fn following(
+        pattern: &'a PathPattern,
+        directory: &Path,
+        is_strict: bool,
+        inputs: &[PathBuf],
+    ) -> Result<Self, Error> {
         run_as::impersonate(|| {
             let root =
                 directory.canonicalize().map_err(|it| Error::storage("read", directory, &it))?;
-            let state = Self::start(pattern, &root)?;
+            let state = Self::start(pattern, &root, inputs)?;
             Ok(Matches { pattern, root, is_strict, state })
         })
     }
 
-    fn start(pattern: &PathPattern, root: &Path) -> Result<State, Error> {
+    fn start(pattern: &PathPattern, root: &Path, inputs: &[PathBuf]) -> Result<State, Error> {
         let base = Path::new(pattern.base());
         let start = match root.join(base).canonicalize() {
             Err(error)
@@ -58,7 +68,9 @@ impl<'a> Matches<'a> {
             }
             start => start.map_err(|error| Error::storage("read", &root.join(base), &error))?,
         };
-        if !start.starts_with(root) {
+        let allowed = [inputs, &[root.to_owned()]].concat();
+        let may_follow = move |target: &Path| allowed.iter().any(|it| target.starts_with(it));
+        if !may_follow(&start) {
             return Err(escapes_directory(base));
         }
         if start.is_file() {
@@ -67,9 +79,9 @@ impl<'a> Matches<'a> {
         if !start.is_dir() {
             return Err(Unsupported::Special.error(base));
         }
-        let (mut walk, root) = (Walk::new(&start), root.to_owned());
+        let mut walk = Walk::new(&start);
         (walk.excluded, walk.max_depth) = (&EXCLUDED, pattern.max_depth());
-        walk.may_follow = Box::new(move |target| target.starts_with(&root));
+        walk.may_follow = Box::new(may_follow);
         Ok(State::Directory(Box::new(walk)))
     }
 

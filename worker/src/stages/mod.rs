@@ -3,11 +3,13 @@
 //! All disk and network I/O happens on this module's threads, so that the worker's loop never
 //! blocks.
 
+mod attempts;
 mod cache_key;
 mod catalog_get;
 mod catalog_put;
 mod checkpoints;
 mod copy_pool;
+mod data_socket;
 mod extra_threads;
 mod inputs;
 mod jobs;
@@ -15,6 +17,8 @@ mod large_values;
 mod matches;
 mod project_copy;
 mod result_cache;
+mod returned_data;
+mod shared_inputs;
 mod unstored_files;
 mod workspaces;
 
@@ -26,6 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+pub use attempts::{Attempt, Attempts, MOUNTS_FILE, gets_paths};
 pub use catalog_get::select_artifacts;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -33,7 +38,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
-use dagmar_common::lease::{Outcome, StartTrial};
+use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
@@ -41,8 +46,9 @@ use extra_threads::OverflowThreads;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
+pub use returned_data::{names_data, returns_data};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, objects_dir, single_line};
+pub use workspaces::{error_text, is_staging_failure, single_line};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;
@@ -198,6 +204,37 @@ impl Stages {
                 let _ = self.jobs.send(Job::Remove(path, None));
             }
         }
+        for scratch in self.workspaces.attempts.stale(is_running) {
+            let _ = self.jobs.send(Job::Remove(scratch, None));
+        }
+    }
+
+    pub fn attempts(&self) -> Attempts {
+        Attempts(self.workspaces.clone())
+    }
+
+    /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
+    /// because this host could not provide its arguments becomes a staging failure.
+    pub fn observe(&mut self, input: &mut AgentInput) -> io::Result<()> {
+        let fence = match &*input {
+            AgentInput::ProcessEnded(Outcome { fence, .. })
+            | AgentInput::ProcessNotStarted { fence }
+            | AgentInput::ProcessStopped { fence }
+            | AgentInput::StagingFailed { fence, .. } => *fence,
+            _ => return Ok(()),
+        };
+        if let AgentInput::ProcessEnded(Outcome { status: TrialStatus::Failed(_), .. }) = input
+            && let Some(attempt) = self.workspaces.attempts.get(fence)
+            && let Some(error) = attempt.staging_failure.get()
+        {
+            let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
+            *input = AgentInput::StagingFailed { fence, reason };
+        }
+        if let Some(scratch) = self.workspaces.attempts.release(fence) {
+            self.start_threads()?;
+            let _ = self.jobs.send(Job::Remove(scratch, None));
+        }
+        Ok(())
     }
 
     /// Leaves everything to the next daemon.
@@ -231,6 +268,7 @@ impl Stages {
         };
         start.task.cache
             || has_files
+            || attempts::may_need_inputs(start)
             || self.locks.is_some() && PathLocks::is_needed(start)
             || self.workspaces.secret_caches.for_trial(start).needs_fetch(&start.task)
             || self.workspaces.needs_large_values(start)
@@ -264,11 +302,6 @@ impl Stages {
     pub fn large_value_reader(&self) -> large_value::LargeValueReader {
         let workspaces = self.workspaces.clone();
         Arc::new(move |text| workspaces.read_large_value(text))
-    }
-
-    /// The parent directory of all workspaces.
-    pub fn workspaces(&self) -> &Path {
-        &self.workspaces.directory
     }
 
     /// Sets the variables that trials inherit, including secrets. Only the first call has an
@@ -359,6 +392,7 @@ impl Stages {
                         }
                         return Some(StagedTrial::Prepared(start, prepared));
                     }
+                    self.workspaces.attempts.release(start.fence);
                 }
                 JobResult::CacheHit(outcome) => {
                     if self.preparing.remove(&outcome.fence) {

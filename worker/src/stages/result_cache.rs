@@ -287,6 +287,10 @@ impl Workspaces {
         if outcome.status != TrialStatus::Succeeded {
             return;
         }
+        // The key does not cover these, so a later hit could be stale.
+        if self.attempts.has_undeclared_inputs(outcome.fence) {
+            return insert_sorted(&mut outcome.outputs, annotation);
+        }
         let (run, step) = (start.name.run_id.to_string(), start.name.path.to_string());
         let outputs = outcome.outputs.iter().map(|output| {
             let is_variable = output.source == OutputSource::Variable;

@@ -1,6 +1,7 @@
 //! Tests of the stages: workspaces, catalog `get` and catalog `put`.
 
 mod copy_pool;
+mod shared_inputs;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -166,7 +167,6 @@ fn each_trial_gets_its_own_project_copy_until_it_ends() {
         fixture.prepare(start).unwrap().unwrap()
     });
     fs::write(prepared[0].path().join("a/b.csv"), "changed").unwrap();
-    fs::create_dir(objects_dir(&fixture.stages.workspaces.directory, Fence(1))).unwrap();
     assert_eq!(fs::read(prepared[1].path().join("a/b.csv")).unwrap(), TEXT);
     drop(prepared);
     fixture.wait_for_workspaces(0);
@@ -176,7 +176,7 @@ fn each_trial_gets_its_own_project_copy_until_it_ends() {
 fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     let directory = TempDir::new().unwrap();
     let workspaces = directory.path().join("workspaces");
-    for fence in ["1", "2", "objects-2"] {
+    for fence in ["1", "2", "../scratch/1", "../scratch/2"] {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
     }
     let mut stages =
@@ -185,11 +185,11 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     let kept = stages.adopt_workspace(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));
     stages.prepare(start(3, &[], &["x"], &[])).unwrap();
-    while workspaces.join("1").exists() {
+    while workspaces.join("1").exists() || workspaces.join("../scratch/1").exists() {
         std::thread::yield_now();
     }
     assert!(stages.adopt_workspace(Fence(1), None).is_none() && kept.path().exists());
-    assert!(workspaces.join("objects-2").exists());
+    assert!(workspaces.join("../scratch/2").exists());
     // A daemon that stops for a moment leaves all of them to the next one.
     stages.detach();
     drop((kept, stages));

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::artifact::{PUT_LINKS_DIR, PathPattern};
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::{Digest, Fence};
@@ -22,14 +22,17 @@ use dagmar_storage::{BlobSource, BlobStore, CodeManifest, artifact_mtime};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
+use super::attempts::{AttemptTable, PUT_LINKS_SUBDIR};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
 use super::result_cache::CacheState;
+use super::returned_data::Returner;
+use super::shared_inputs::SharedInputs;
 use super::{
-    EndedTrial, RemoteStore, Workspace, catalog_put, large_values, select_artifacts,
+    EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
     task_directory, unstored_files,
 };
 use crate::remove_dir::remove_all;
@@ -43,23 +46,14 @@ const VERIFIED_PROJECTS_MAX: usize = 16;
 /// The delay before retrying an upload to an unavailable store.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 
-const OBJECTS_PREFIX: &str = "objects-";
-
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
 type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
 
-/// A trial's own directory for the objects that its function receives and returns. In a shared
-/// directory, the items of a map would see each other's objects.
-pub fn objects_dir(workspaces: &Path, fence: Fence) -> PathBuf {
-    workspaces.join(format!("{OBJECTS_PREFIX}{fence}"))
-}
-
-/// The trial of a workspace, or of a directory of objects.
+/// The trial of a workspace, or of a checkpoint directory.
 pub fn trial_of(path: &Path) -> Option<Fence> {
     let name = path.file_name()?.to_str()?;
-    let fence = [OBJECTS_PREFIX, CHECKPOINT_PREFIX].iter().find_map(|kind| name.strip_prefix(kind));
-    fence.unwrap_or(name).parse().ok().map(Fence)
+    name.strip_prefix(CHECKPOINT_PREFIX).unwrap_or(name).parse().ok().map(Fence)
 }
 
 /// The workspace of a trial, and the copy of the project that it is.
@@ -80,6 +74,8 @@ pub struct Workspaces {
     /// None: the local store is the only one, and trials without a project run in place.
     pub(super) remote: Option<Box<dyn RemoteStore>>,
     pub(super) results: CacheState,
+    pub(super) attempts: AttemptTable,
+    pub(super) inputs: SharedInputs,
     /// The owner of prepared workspaces, if that is not the user of this process.
     pub(super) run_as: Option<RunAs>,
     projects: Mutex<HashMap<Digest, Project>>,
@@ -103,6 +99,8 @@ impl Workspaces {
             store: OnceLock::new(),
             remote: None,
             results: CacheState::default(),
+            attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
+            inputs: SharedInputs::new(workspaces.with_file_name("inputs")),
             run_as: None,
             projects: Mutex::default(),
             secret_caches: Arc::default(),
@@ -213,11 +211,7 @@ impl Workspaces {
             self.get_inputs(start, &path)?;
             self.restore_checkpoint(start, &path)?;
             if let Some(run_as) = &self.run_as {
-                // The user cannot make this directory itself.
-                let objects = objects_dir(&self.directory, start.fence);
-                let chowned =
-                    fs::create_dir_all(&objects).and_then(|()| run_as.chown_tree(&objects));
-                let chowned = chowned.and_then(|()| run_as.chown_tree(&path));
+                let chowned = run_as.chown_tree(&path);
                 chowned.map_err(|error| Error::storage("give", &path, &error))?;
             }
             self.secret_caches.for_trial(start).fetch_missing(&start.task, &path, environment);
@@ -273,12 +267,7 @@ impl Workspaces {
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });
-        let objects = objects_dir(&self.directory, outcome.fence);
-        let stored = self.store_outputs(outcome.clone(), ended, &catalog, is_awaited);
-        if objects.exists() {
-            self.remove(&objects);
-        }
-        match stored {
+        match self.store_outputs(outcome.clone(), ended, &catalog, is_awaited) {
             Ok(outcome) => outcome,
             // The step's own failure is more informative.
             Err(_) if outcome.status != TrialStatus::Succeeded => outcome,
@@ -304,7 +293,14 @@ impl Workspaces {
     ) -> Result<Outcome, Error> {
         catalog_put::mask_notebook(ended)?;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
-        let preserved = objects_dir(&self.directory, outcome.fence).join(PUT_LINKS_DIR);
+        let attempt = self.attempts.get(outcome.fence);
+        let inputs = attempt.as_ref().map(|attempt| attempt.inputs()).unwrap_or_default();
+        if has_succeeded {
+            inputs.iter().try_for_each(|input| self.check_input(input))?;
+        }
+        let scratch = self.attempts.scratch_dir(outcome.fence);
+        let preserved = scratch.join(PUT_LINKS_SUBDIR);
+        let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
         let step = PutSource {
             directory: &ended.directory,
@@ -312,10 +308,27 @@ impl Workspaces {
             project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
             disposable: ended.workspace.as_ref().map(Workspace::path),
             preserved: Some(&preserved),
+            inputs: &input_paths,
             masks: ended.masks.as_deref(),
         };
         let mut writer = OutputWriter::new(self.store()?);
         let artifacts = writer.put(catalog, &step)?;
+        if let Some(attempt) = &attempt {
+            let (task, kinds) = (&*ended.task, &*attempt.start.kinds);
+            if returned_data::returns_data(task)
+                || outcome.outputs.iter().any(|it| returned_data::names_data(it, kinds))
+            {
+                let own = match &ended.workspace {
+                    Some(workspace) => vec![workspace.path(), &*scratch],
+                    None if self.remote.is_some() => vec![&*ended.directory, &*scratch],
+                    None => vec![&*self.root, &*ended.directory, &*scratch],
+                };
+                let own = own.into_iter().flat_map(Path::canonicalize);
+                let allowed: Vec<_> = own.chain(input_paths.iter().cloned()).collect();
+                Returner { task, kinds, step, scratch: &scratch, inputs: &inputs, allowed: &allowed }
+                    .store(&mut writer, &mut outcome.outputs)?;
+            }
+        }
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
         if outcome.bytes() > OUTCOME_BYTES_MAX {
@@ -374,6 +387,7 @@ impl Workspaces {
         // The copies of projects that no trial has yet may have some of the files, too.
         lock(&self.projects).clear();
         self.clear_pool();
+        self.inputs.evict(u64::MAX);
         let store = self.store()?;
         if is_idle { store.remove(blobs).map(|()| true) } else { store.remove_unused(blobs) }
     }
@@ -381,6 +395,8 @@ impl Workspaces {
     pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         lock(&self.projects).clear();
         self.clear_pool();
+        // Inputs can be unpacked again without a download, and may be links to blobs.
+        self.inputs.evict(bytes);
         self.store()?.evict(bytes, is_idle)
     }
 

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::error::Code;
-use dagmar_common::graph::{Function, Task};
+use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
 use dagmar_common::lease::{PrecedingResults, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
@@ -22,7 +22,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
-use dagmar_common::{artifact, large_value, trace_ids};
+use dagmar_common::{large_value, trace_ids};
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
@@ -31,7 +31,7 @@ use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, parameters};
 use crate::remove_dir::remove_all;
 use crate::run_as;
-use crate::stages::objects_dir;
+use crate::stages::{Attempts, gets_paths};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -55,6 +55,8 @@ pub struct ScopeKey {
     preceding: usize,
     /// The hash of the variables that the worker has found, which may differ between attempts.
     variables_hash: u64,
+    /// Whether paths replace the references to files and directories.
+    gets_paths: bool,
 }
 
 /// The environments that the supervisor knows.
@@ -68,7 +70,7 @@ pub struct Environments {
     /// The latest environment outside of maps. The next step often has a few parameters more.
     latest: Option<ScopeKey>,
     read_large_value: large_value::LargeValueReader,
-    workspaces: PathBuf,
+    attempts: Option<Attempts>,
     /// Whether tracing is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
@@ -145,7 +147,7 @@ impl Environments {
             by_key: HashMap::new(),
             latest: None,
             read_large_value,
-            workspaces: PathBuf::new(),
+            attempts: None,
             is_traced,
             is_on_cluster: false,
         }
@@ -156,13 +158,14 @@ impl Environments {
         Environments { is_on_cluster, ..self }
     }
 
-    /// Reads the texts of large values with this reader, and names directories in `workspaces`.
-    pub fn with_large_values(
+    /// Reads the texts of large values with this reader, and takes the paths of inputs from
+    /// `attempts`.
+    pub fn with_data(
         self,
         read_large_value: large_value::LargeValueReader,
-        workspaces: PathBuf,
+        attempts: Option<Attempts>,
     ) -> Self {
-        Environments { read_large_value, workspaces, ..self }
+        Environments { read_large_value, attempts, ..self }
     }
 
     /// Prepares the environment of a trial with `extra_variables`, such as secrets, and
@@ -183,7 +186,7 @@ impl Environments {
         let key = ScopeKey {
             preceding,
             variables_hash: hash,
-            ..key_of(start.name.run, &start.scope, task)
+            ..key_of(start, &start.scope, task)
         };
         if !self.is_intact(&key) {
             // Keep the count: running trials will still release the damaged environment.
@@ -209,10 +212,6 @@ impl Environments {
             shared.id
         });
         let mut additions = trial_variables(start, &output);
-        if let Function::Process(_) = &start.task.function {
-            let objects = objects_dir(&self.workspaces, start.fence).join(artifact::object_dir(""));
-            additions.push_entry("DAGMAR_OBJECTS", objects.as_os_str().as_bytes());
-        }
         if self.is_traced {
             let name = &start.name;
             let parent =
@@ -267,6 +266,7 @@ impl Environments {
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
         };
         self.resolve_large_values(&start.name.run_id, &mut own_values)?;
+        self.insert_paths(start, &mut own_values);
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
         let base_id = base_id.filter(|_| !own_values.keys().any(|name| values.contains_key(name)));
@@ -337,7 +337,7 @@ impl Environments {
         let latest = self.by_key.get_mut(&key)?;
         let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
-        if key.run != start.name.run || base(scope) != base(&start.scope) {
+        if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task)) || base(scope) != base(&start.scope) {
             return None;
         }
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;
@@ -354,7 +354,7 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
         let map_scope = Scope { overlay: ValueView::default(), base: Some(scope.clone()) };
-        let key = key_of(start.name.run, &map_scope, None);
+        let key = key_of(start, &map_scope, None);
         if self.is_intact(&key) {
             return Ok(key);
         }
@@ -364,6 +364,7 @@ impl Environments {
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
         self.resolve_large_values(&start.name.run_id, &mut lists)?;
         self.resolve_large_values(&start.name.run_id, &mut values)?;
+        self.insert_paths(start, &mut values);
         let (file, file_stamp) = self.write_parameters(start, "lists.json", &lists)?;
         let (mut entries, mut budget) = (PackedStrings::new(), ENVIRONMENT_BYTES_MAX);
         parameters::add_variables(&values, &mut budget, &mut entries);
@@ -407,6 +408,12 @@ impl Environments {
             })?;
         }
         Ok(())
+    }
+
+    fn insert_paths(&self, start: &StartTrial, values: &mut Parameters) {
+        if let Some(attempts) = self.attempts.as_ref().filter(|_| gets_paths(&start.task)) {
+            values.values_mut().for_each(|value| *value = attempts.with_paths(value));
+        }
     }
 
     fn define(&mut self, base_id: u32, entries: &PackedStrings, batch: &mut RequestBatch) -> u32 {
@@ -484,10 +491,12 @@ pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
     dirs.into_iter().filter(|dir| !dir.is_empty()).collect::<Vec<_>>().join(&b':')
 }
 
-fn key_of(run: RunNo, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
+fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
     let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    ScopeKey { run, overlay: scope.overlay.identity(), base, task, preceding: 0, variables_hash: 0 }
+    let (run, overlay) = (start.name.run, scope.overlay.identity());
+    let gets_paths = gets_paths(&start.task);
+    ScopeKey { run, overlay, base, task, preceding: 0, variables_hash: 0, gets_paths }
 }
 
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.

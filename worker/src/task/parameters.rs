@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::lease::MapNames;
+use dagmar_common::lease::{MapNames, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{PREFIXES, is_reserved};
@@ -48,6 +48,21 @@ pub fn of_item(scope: &Scope) -> Parameters {
     scope.base.iter().for_each(|item| item.overlay.for_each(&mut add));
     scope.overlay.for_each(&mut add);
     values
+}
+
+/// Visits the entries of a trial's scope, the outermost first, except for the lists of its maps.
+pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
+    let (scope, maps) = (&start.scope, &start.name.maps);
+    let Some(map) = map_scope(scope, maps) else { return scope.for_each(visit) };
+    let lists = lists(map, maps);
+    map.for_each(&mut |name, value| {
+        if !lists.get(name).is_some_and(|list| list.ptr_eq(value)) {
+            visit(name, value);
+        }
+    });
+    for frame in scope.base.as_deref().into_iter().chain([scope]) {
+        frame.overlay.for_each(&mut |name, _, value| visit(name, value));
+    }
 }
 
 /// The lists that the maps around a trial iterate over. `scope` is that of the innermost map. If

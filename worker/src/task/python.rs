@@ -22,13 +22,14 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 35] = package![
+const PACKAGE: [(&str, &str); 36] = package![
     "__init__.py",
     "_aliases.py",
     "_catalog.py",
     "_cli.py",
     "_coercion.py",
     "_compat.py",
+    "_data.py",
     "_edges.py",
     "_errors.py",
     "_events.py",
@@ -164,8 +165,8 @@ impl PythonSdk {
             && argv.push(mode.as_bytes())
             && arguments.iter().all(|word| argv.push(word.as_bytes()));
         for declared in &task.returns {
-            is_valid &=
-                argv.push(format!("{}={}", declared.name, declared.kind.as_str()).as_bytes());
+            let kind = if declared.declared_type.is_data() { "path" } else { declared.kind.as_str() };
+            is_valid &= argv.push(format!("{}={kind}", declared.name).as_bytes());
         }
         is_valid.then(|| (argv, interpreter.display().to_string()))
     }

@@ -11,10 +11,18 @@ use serde_json::{Map, Value as Json};
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
+/// The private directory of an attempt.
+pub const SCRATCH: &str = "DAGMAR_SCRATCH";
+/// The socket on which an attempt asks for data, and the token with which it identifies itself.
+pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
+pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
+
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 23] = [
+pub const RESERVED: [&str; 25] = [
     ON_CLUSTER,
-    "DAGMAR_OBJECTS",
+    SCRATCH,
+    DATA_SOCKET,
+    DATA_TOKEN,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

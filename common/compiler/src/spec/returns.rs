@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::artifact;
 use dagmar_common::graph::{
     Function, ParameterKind, PythonFunction, Return, ReturnKind, TaskCommand,
 };
@@ -27,14 +26,14 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
     returns
 }
 
-/// The files that carry returned objects. Only a Python function can return one.
-pub(crate) fn object_patterns(
+/// Only Python code can return an object.
+pub(crate) fn check_objects(
     returns: &[Return],
     field: Option<Field<'_>>,
     function: &Function,
     report: &mut Report<'_>,
-) -> Vec<String> {
-    let (mut files, Some(field)) = (Vec::new(), field) else { return Vec::new() };
+) {
+    let Some(field) = field else { return };
     for Return { name, .. } in returns.iter().filter(|value| value.kind == ReturnKind::Object) {
         let is_python = matches!(
             function,
@@ -48,11 +47,8 @@ pub(crate) fn object_patterns(
         } else if !PythonFunction::is_identifier(name) {
             let message = format!("invalid Python argument name `{}`", sanitize(name));
             report.error(DiagnosticCode::Declaration, field.key.span, message);
-        } else {
-            files.push(artifact::object_dir(name));
         }
     }
-    files
 }
 
 /// Reads `rows`, or `{name: rows, kind: json, type: integer}`.

@@ -205,17 +205,11 @@ fn read_task<'t>(
         return StepKind::Invalid;
     };
     let requests = magnus_requests::read(&function, &settings, report);
-    catalog.on_demand = requests.files.into_iter().collect();
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
         catalog.put.push(notebook.output_path.clone());
     }
-    catalog.put.extend(returns::object_patterns(
-        &returns,
-        fields.get("returns"),
-        &function,
-        report,
-    ));
+    returns::check_objects(&returns, fields.get("returns"), &function, report);
     let patterns = |key: &str, report: &mut Report<'_>| {
         fields.get(key).map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };

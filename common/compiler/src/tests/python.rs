@@ -128,16 +128,7 @@ fn a_notebook_stores_its_executed_copy() {
 }
 
 #[test]
-fn objects_are_passed_between_functions_as_files() {
-    let all = graph(
-        "steps:\n  a: {command_type: python, command: m.a, returns: [{name: x, kind: object}]}\n  \
-         b: {command_type: python, command: m.b}\n  c: {command: x}\n",
-    );
-    let catalog = |task: usize| (&*all.tasks[task].catalog.put, &*all.tasks[task].catalog.get);
-    let objects = [".dagmar/objects/**".to_owned()];
-    assert_eq!(catalog(0), (&[".dagmar/objects/x".to_owned()][..], &objects[..]));
-    assert_eq!(catalog(1), (&[][..], &objects[..]));
-    assert_eq!(catalog(2), (&[][..], &[][..]));
+fn only_python_code_returns_objects() {
     check_task(
         "returns: [{name: x, kind: object}]",
         &["2:19 E0104 a shell command cannot return the Python object `x` (write it to a file \

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_common::artifact::{self, ArtifactFile, is_object};
+use dagmar_common::artifact::{self, ArtifactFile};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::large_value;
@@ -349,7 +349,7 @@ impl RetryPlan {
     fn record_files(&mut self, node: &NodeRecord) {
         let files =
             node.outputs.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-        for file in files.filter(|file| file.is_stored && !is_object(&file.path)) {
+        for file in files.filter(|file| file.is_stored) {
             let key = (wildcard_path(&node.path), file.path.clone());
             let is_newest =
                 self.files.get(&key).is_none_or(|existing| existing.ended <= node.end_index);

@@ -13,13 +13,13 @@ use dagmar_supervisor::clock;
 use dagmar_supervisor::protocol::{ExitCause, ListedTask, Request, RequestBatch};
 use tracing::{info, warn};
 
-use super::{ExecutorConfig, TrialRunner};
+use super::{ExecutorConfig, TrialRunner, given_parameters};
 use crate::executor::gpus::GpuAllocator;
 use crate::executor::journal::{self, Journal, JournalEntry};
 use crate::executor::listener::Listener;
 use crate::executor::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::segments::LogStore;
-use crate::stages::{Stages, Workspace, task_directory};
+use crate::stages::{Attempts, Stages, Workspace, returns_data, task_directory};
 use crate::supervisor::{AdoptableSupervisor, SupervisorClient};
 use crate::task::environment::ScopeKey;
 use crate::task::warm_start::ColdSteps;
@@ -102,6 +102,9 @@ fn adopt(
         let restored = restore_running(config, entry, pid, output, workspace);
         running.insert(*fence, RunningTrial { started_at: started, ..restored });
     }
+    if !running.is_empty() {
+        config.attempts.iter().for_each(Attempts::resume_serving);
+    }
     let first = starts.values().map(|entry| entry.segment).min().unwrap_or(u32::MAX);
     logs.resume(&adopted.keys().copied().collect(), first)?;
     let records = config.root.join(trial_records::FILE);
@@ -160,10 +163,11 @@ pub(in crate::executor) fn restore_running(
     };
     let masks = start.and_then(secrets);
     let collects_exports = exported_variables::exports_path(&output).exists();
+    let attempt = config.attempts.as_ref().zip(start).map(|(all, start)| all.adopt(start));
     RunningTrial {
         key: ScopeKey::default(),
         output,
-        parameters: start.filter(|_| collects_exports).map(|start| start.scope.clone()),
+        parameters: start.filter(|_| collects_exports).map(|start| given_parameters(start, attempt.as_deref())),
         masks,
         returns: start.map(|start| start.task.returns.clone()).unwrap_or_default(),
         kinds: start.map(|start| start.kinds.clone()).unwrap_or_default(),
@@ -175,8 +179,9 @@ pub(in crate::executor) fn restore_running(
             .map(|start| (start.task.clone(), task_directory(&start.task, base)))
             .unwrap_or_default(),
         publishes: start
-            .is_some_and(|start| !start.task.catalog.put.is_empty() || workspace.is_some()),
+            .is_some_and(|start| !start.task.catalog.put.is_empty() || returns_data(&start.task) || workspace.is_some()),
         workspace,
+        attempt,
     }
 }
 

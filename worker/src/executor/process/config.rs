@@ -13,6 +13,7 @@ use dagmar_supervisor::protocol::RequestBatch;
 use crate::executor::exit_recovery;
 use crate::executor::gpus::GpuOffer;
 use crate::resources::{self, VISIBLE_GPUS};
+use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, current_exe};
 use crate::task::environment::Environments;
 use crate::task::python::PythonSdk;
@@ -39,8 +40,8 @@ pub struct ExecutorConfig {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: GpuOffer,
-    /// The directory in which trials have their own.
-    pub workspaces: PathBuf,
+    /// Gives trials their scratch directories and their data. None: they have neither.
+    pub attempts: Option<Attempts>,
     /// Reads the texts of large values.
     pub read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
@@ -56,7 +57,7 @@ impl ExecutorConfig {
         let on_disconnect = OnDisconnect::Exit { unread_file: root.join(exit_recovery::FILE) };
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
-            workspaces: root.join("workspaces"),
+            attempts: None,
             root,
             directory,
             environment: std::env::vars_os().filter(|(name, _)| name != VISIBLE_GPUS).collect(),
@@ -94,7 +95,7 @@ impl ExecutorConfig {
         let inherited = self.environment.iter().cloned();
         Environments::new(self.root.join("tasks"), inherited, python.library(), hello)
             .on_cluster(self.outlives_daemon())
-            .with_large_values(self.read_large_value.clone(), self.workspaces.clone())
+            .with_data(self.read_large_value.clone(), self.attempts.clone())
     }
 
     /// All variables in which secrets are looked up.

@@ -1,0 +1,293 @@
+//! What a worker keeps for each running attempt: its scratch directory and the inputs that it uses.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use dagmar_common::data::{self, DataRef};
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::ids::Fence;
+use dagmar_common::large_value;
+use dagmar_common::lease::StartTrial;
+use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::value::Value;
+use dagmar_storage::BlobSource;
+use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::sync::lock;
+use tracing::warn;
+
+use super::data_socket::DataSocket;
+use super::shared_inputs::InputGuard;
+use super::workspaces::Workspaces;
+use crate::task::parameters::{self, Parameters};
+use crate::task::variables::{DATA_SOCKET, DATA_TOKEN, SCRATCH};
+use crate::{executor, run_as};
+
+/// In a scratch directory: the paths of the inputs to mount in a container, each ended by NUL.
+pub const MOUNTS_FILE: &str = ".dagmar/mounts";
+/// In a scratch directory: the Python objects that the step has pickled.
+pub const OBJECTS_SUBDIR: &str = ".dagmar/objects";
+/// In a scratch directory: hard links to the files that the step's code has put, since the code may
+/// delete the originals.
+pub const PUT_LINKS_SUBDIR: &str = ".dagmar/put";
+
+const SCRATCH_MODE: u32 = 0o700;
+const FREE_PREFIX: &str = "free-";
+const FREE_DIRS_MAX: usize = 256;
+
+pub struct Attempt {
+    pub(super) start: StartTrial,
+    inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
+    /// The parameters in which paths have replaced references.
+    substituted: OnceLock<Parameters>,
+    /// Whether the step has asked for artifacts that it does not declare.
+    pub(super) has_undeclared_inputs: AtomicBool,
+    /// Why this host could not provide the arguments of the step's function.
+    pub(super) staging_failure: OnceLock<Error>,
+}
+
+/// The attempts of a worker, from their preparation to their outcome.
+pub struct AttemptTable {
+    /// The parent of the scratch directories.
+    root: PathBuf,
+    by_fence: Mutex<HashMap<Fence, Arc<Attempt>>>,
+    /// Scratch directories that were left empty. Renaming one is cheaper than making one.
+    free: Mutex<Vec<PathBuf>>,
+    /// None if it cannot be opened.
+    socket: OnceLock<Option<DataSocket>>,
+}
+
+/// The executor's access to the attempts.
+#[derive(Clone)]
+pub struct Attempts(pub(super) Arc<Workspaces>);
+
+impl Attempt {
+    /// Whether there are inputs to check when the step ends.
+    pub fn has_inputs(&self) -> bool {
+        !lock(&self.inputs).is_empty()
+    }
+
+    /// The parameters as the step sees them.
+    pub fn given_parameters(&self) -> Scope {
+        let scope = self.start.scope.clone();
+        let Some(substituted) = self.substituted.get() else { return scope };
+        let add = |view: ValueView, (name, value): (_, &Value)| view.with(name, 0, value.clone());
+        let overlay = substituted.iter().fold(ValueView::default(), add);
+        Scope { overlay, base: Some(Arc::new(scope)) }
+    }
+
+    pub(super) fn inputs(&self) -> Vec<InputGuard> {
+        lock(&self.inputs).values().cloned().collect()
+    }
+
+    /// The first guard of an input stays, so that no later request hides a modification.
+    fn hold(&self, guard: InputGuard) {
+        lock(&self.inputs).entry(guard.path.clone()).or_insert(guard);
+    }
+}
+
+impl AttemptTable {
+    pub fn new(root: PathBuf) -> Self {
+        let (by_fence, free, socket) = Default::default();
+        AttemptTable { root, by_fence, free, socket }
+    }
+
+    pub fn get(&self, fence: Fence) -> Option<Arc<Attempt>> {
+        lock(&self.by_fence).get(&fence).cloned()
+    }
+
+    pub fn scratch_dir(&self, fence: Fence) -> PathBuf {
+        self.root.join(fence.to_string())
+    }
+
+    pub fn has_undeclared_inputs(&self, fence: Fence) -> bool {
+        self.get(fence).is_some_and(|it| it.has_undeclared_inputs.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
+        let new = || {
+            let (inputs, substituted, has_undeclared_inputs, staging_failure) = Default::default();
+            let start = start.clone();
+            Arc::new(Attempt { start, inputs, substituted, has_undeclared_inputs, staging_failure })
+        };
+        lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
+    }
+
+    /// Ends an attempt. Returns its scratch directory if that is left to remove.
+    pub(super) fn release(&self, fence: Fence) -> Option<PathBuf> {
+        lock(&self.by_fence).remove(&fence);
+        let scratch = self.scratch_dir(fence);
+        let metadata = fs::symlink_metadata(&scratch).ok()?;
+        let is_pristine = metadata.is_dir()
+            && metadata.mode() & 0o777 == SCRATCH_MODE
+            && fs::read_dir(&scratch).is_ok_and(|mut entries| entries.next().is_none());
+        let (mut free, renamed) = (lock(&self.free), self.root.join(format!("{FREE_PREFIX}{fence}")));
+        if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
+            free.push(renamed);
+            return None;
+        }
+        Some(scratch)
+    }
+
+    /// The scratch directories that an earlier daemon left, except for those of running trials.
+    pub(super) fn stale(&self, is_running: impl Fn(Fence) -> bool) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        let is_stale = |entry: &fs::DirEntry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            name.starts_with(FREE_PREFIX) || name.parse().is_ok_and(|it| !is_running(Fence(it)))
+        };
+        entries.filter(is_stale).map(|entry| entry.path()).collect()
+    }
+
+    fn create_scratch(&self, scratch: &Path) -> io::Result<()> {
+        let free = lock(&self.free).pop();
+        if free.is_some_and(|free| fs::rename(free, scratch).is_ok()) {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.root)?;
+        DirBuilder::new().recursive(true).mode(SCRATCH_MODE).create(scratch)?;
+        run_as::current().map_or(Ok(()), |user| lchown(scratch, Some(user.uid), Some(user.gid)))
+    }
+}
+
+impl Attempts {
+    /// Creates the scratch directory of a trial that is about to start, and adds its variables.
+    pub fn begin(
+        &self,
+        start: &StartTrial,
+        variables: &mut PackedStrings,
+    ) -> io::Result<Arc<Attempt>> {
+        let table = &self.0.attempts;
+        let (attempt, scratch) = (table.register(start), table.scratch_dir(start.fence));
+        table.create_scratch(&scratch)?;
+        variables.push_entry(SCRATCH, scratch.as_os_str().as_bytes());
+        if let Some(socket) = self.socket() {
+            variables.push_entry(DATA_SOCKET, socket.path().as_os_str().as_bytes());
+            variables.push_entry(DATA_TOKEN, socket.token(start.fence).as_bytes());
+        }
+        if start.task.environment.container.is_some() && attempt.has_inputs() {
+            let inputs = attempt.inputs();
+            let paths = inputs.iter().flat_map(|it| [it.path.as_os_str().as_bytes(), b"\0"]);
+            let (file, text) = (scratch.join(MOUNTS_FILE), paths.collect::<Vec<_>>().concat());
+            run_as::impersonate(|| {
+                fs::create_dir_all(file.parent().unwrap_or(&scratch))?;
+                fs::write(&file, text)
+            })?;
+        }
+        Ok(attempt)
+    }
+
+    /// Takes over a trial of an earlier daemon, with all inputs that it may have asked for.
+    pub fn adopt(&self, start: &StartTrial) -> Arc<Attempt> {
+        let (workspaces, attempt) = (&self.0, self.0.attempts.register(start));
+        let values = if gets_paths(&start.task) { given(start) } else { start.scope.flatten() };
+        let resolve = |(name, value): (Arc<str>, Value)| {
+            let value = large_value::resolve(&value, &mut |it| workspaces.read_large_value(it));
+            Some((name, value.ok()?))
+        };
+        let values: Parameters = values.into_iter().filter_map(resolve).collect();
+        let references = values.values().flat_map(data::references_in);
+        references.filter_map(|it| workspaces.inputs.adopt(&it)).for_each(|it| attempt.hold(it));
+        workspaces.substitute(&attempt, values);
+        attempt
+    }
+
+    /// Replaces the references to files and directories by their paths.
+    pub fn with_paths(&self, value: &Value) -> Value {
+        self.0.inputs.with_paths(value)
+    }
+
+    /// Answers the requests of adopted trials. Call it when all are adopted.
+    pub fn resume_serving(&self) {
+        self.socket();
+    }
+
+    /// The socket, which is opened for the first attempt.
+    fn socket(&self) -> Option<&DataSocket> {
+        let table = &self.0.attempts;
+        let open = || DataSocket::open(&table.root, Arc::downgrade(&self.0));
+        let warn = |error: &io::Error| warn!("steps cannot fetch data on demand: {error}");
+        table.socket.get_or_init(|| open().inspect_err(warn).ok()).as_ref()
+    }
+}
+
+impl Workspaces {
+    /// Unpacks the files and directories that a trial cannot ask for while it runs.
+    pub(super) fn prepare_inputs(&self, start: &StartTrial) -> Result<(), Error> {
+        if !may_need_inputs(start) {
+            return Ok(());
+        }
+        let (attempt, mut values) = (self.attempts.register(start), given(start));
+        for value in values.values_mut() {
+            *value = self.resolve_large_values(value)?;
+            for reference in data::references_in(value) {
+                self.provide_input(&attempt, &reference)?;
+            }
+        }
+        self.substitute(&attempt, values);
+        Ok(())
+    }
+
+    /// Returns the path of a file or directory, which stays there until the attempt ends. Returns
+    /// None for an object.
+    pub(super) fn provide_input(
+        &self,
+        attempt: &Attempt,
+        reference: &DataRef,
+    ) -> Result<Option<PathBuf>, Error> {
+        let Some(guard) = self.acquire_input(reference)? else { return Ok(None) };
+        let path = guard.path.clone();
+        attempt.hold(guard);
+        Ok(Some(path))
+    }
+
+    pub(super) fn resolve_large_values(&self, value: &Value) -> Result<Value, Error> {
+        self.prefetch(&large_value::references_in(value))?;
+        large_value::resolve(value, &mut |text| self.read_large_value(text))
+    }
+
+    fn substitute(&self, attempt: &Attempt, values: Parameters) {
+        if gets_paths(&attempt.start.task) {
+            let with_paths = |(name, value)| (name, self.inputs.with_paths(&value));
+            attempt.substituted.get_or_init(|| values.into_iter().map(with_paths).collect());
+        }
+    }
+}
+
+/// Whether a task finds paths in its parameters. A function finds the references, and asks for
+/// those that it needs.
+pub fn gets_paths(task: &Task) -> bool {
+    !matches!(task.function, Function::Process(TaskCommand::Python(_)))
+}
+
+/// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
+/// container, so there a function gets all of them, too.
+pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
+    let mut has_data = false;
+    if gets_paths(&start.task) || !executor::for_task(&start.task).is_direct() {
+        parameters::for_each_given(start, &mut |_, value| has_data |= may_hold_data(value));
+    }
+    has_data
+}
+
+fn may_hold_data(value: &Value) -> bool {
+    value.raw_json().starts_with(['{', '['])
+        && (data::references_in(value).any(|it| it.name().is_some())
+            || !large_value::references_in(value).is_empty())
+}
+
+/// The parameters of a trial that may refer to files and directories.
+fn given(start: &StartTrial) -> Parameters {
+    let mut values = Parameters::new();
+    parameters::for_each_given(start, &mut |name, value| {
+        values.insert(name.clone(), value.clone());
+    });
+    values.retain(|_, value| may_hold_data(value));
+    values
+}

@@ -1,0 +1,276 @@
+//! The socket on which running steps ask for data in their scope.
+//!
+//! A connection carries one request: a line of JSON with the attempt's token. Each reply is a
+//! 32-bit big-endian length and a JSON object, possibly with an open file attached, and the client
+//! acknowledges it with one byte. The last reply has `end` or `error`. Open files reach steps that
+//! cannot see the store: those of another user, and those in containers.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use dagmar_common::artifact::{PathPattern, is_literal};
+use dagmar_common::data::{self, DataRef};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_storage::BlobSource;
+use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::tree::{self, ContentReader};
+use rustix::io::Errno;
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown};
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::attempts::Attempt;
+use super::jobs::stage_thread;
+use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
+
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// For how long an unavailable store is tried again, and how often.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub struct DataSocket {
+    path: PathBuf,
+    key: Key,
+    listener: UnixListener,
+}
+
+/// The secret from which tokens are derived. It is stored, so that they survive a restart.
+#[derive(Clone, Copy)]
+struct Key([u8; 32]);
+
+#[derive(Deserialize)]
+struct Request {
+    token: String,
+    #[serde(flatten)]
+    subject: Subject,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Subject {
+    /// The data that a parameter refers to.
+    Parameter(String),
+    /// The same, before the step's function is called.
+    Argument(String),
+    /// The artifacts that match a pattern.
+    Artifacts(String),
+}
+
+impl DataSocket {
+    /// Listens in a subdirectory of its own. A container mounts that, and so finds the socket of
+    /// the next daemon, too.
+    pub fn open(root: &Path, workspaces: Weak<Workspaces>) -> io::Result<DataSocket> {
+        let path = root.join("worker/socket");
+        let parent = path.parent().unwrap_or(root);
+        fs::create_dir_all(parent)?;
+        let key = Key::load_or_create(&root.join("key"))?;
+        files::remove_if_exists(&path).map_err(io::Error::other)?;
+        // The address of a socket has at most 107 bytes.
+        let parent = File::open(parent)?;
+        let listener = UnixListener::bind(format!("/proc/self/fd/{}/socket", parent.as_raw_fd()))?;
+        fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+        let incoming = listener.try_clone()?;
+        stage_thread("data").spawn(move || accept(&incoming, key, &workspaces))?;
+        Ok(DataSocket { path, key, listener })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn token(&self, fence: Fence) -> String {
+        self.key.token(fence)
+    }
+}
+
+impl Drop for DataSocket {
+    fn drop(&mut self) {
+        // Ends the thread in `accept`.
+        let _ = rustix::net::shutdown(&self.listener, Shutdown::Both);
+    }
+}
+
+impl Key {
+    fn load_or_create(path: &Path) -> io::Result<Key> {
+        if let Some(key) = fs::read(path).ok().and_then(|bytes| bytes.try_into().ok()) {
+            return Ok(Key(key));
+        }
+        let (mut key, file) = ([0; 32], AtomicFile::create_private(path)?);
+        getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
+        file.as_file().write_all(&key)?;
+        file.commit(Durability::None).map(|_| Key(key))
+    }
+
+    fn token(self, fence: Fence) -> String {
+        format!("{fence}-{:.32}", Digest::of(&[&self.0[..], &fence.0.to_be_bytes()].concat()))
+    }
+
+    fn authenticate(self, token: &str) -> Option<Fence> {
+        let fence = Fence(token.split_once('-')?.0.parse().ok()?);
+        // Comparing hashes reveals nothing about the token through timing.
+        (Digest::of(token.as_bytes()) == Digest::of(self.token(fence).as_bytes())).then_some(fence)
+    }
+}
+
+fn accept(listener: &UnixListener, key: Key, workspaces: &Weak<Workspaces>) {
+    loop {
+        match listener.accept() {
+            Ok((stream, _)) => {
+                let Some(workspaces) = workspaces.upgrade() else { return };
+                // If a connection ends early, its client makes another.
+                drop(stage_thread("data").spawn(move || serve(&workspaces, key, &stream)));
+            }
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => return,
+            Err(_) => std::thread::sleep(RETRY_DELAY),
+        }
+    }
+}
+
+fn serve(workspaces: &Workspaces, key: Key, stream: &UnixStream) -> io::Result<()> {
+    let mut line = String::new();
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line)?;
+    stream.set_read_timeout(None)?;
+    let request = serde_json::from_str(&line).ok().and_then(|Request { token, subject }| {
+        Some((workspaces.attempts.get(key.authenticate(&token)?)?, subject))
+    });
+    let Some((attempt, subject)) = request else {
+        return reply(stream, &json!({ "error": "the request is not from a running step" }), None);
+    };
+    let session = Session { workspaces, attempt, stream };
+    let served = match &subject {
+        Subject::Parameter(name) | Subject::Argument(name) => session.send_parameter(name),
+        Subject::Artifacts(pattern) => session.send_artifacts(pattern),
+    };
+    match served {
+        Ok(()) => reply(stream, &json!({ "end": true }), None),
+        Err(Failure::Connection(error)) => Err(error),
+        Err(Failure::Data(error)) => {
+            if matches!(subject, Subject::Argument(_)) && is_staging_failure(&error) {
+                session.attempt.staging_failure.get_or_init(|| error.clone());
+            }
+            reply(stream, &json!({ "error": single_line(&error) }), None)
+        }
+    }
+}
+
+enum Failure {
+    Connection(io::Error),
+    Data(Error),
+}
+
+struct Session<'a> {
+    workspaces: &'a Workspaces,
+    attempt: Arc<Attempt>,
+    stream: &'a UnixStream,
+}
+
+impl Session<'_> {
+    /// Sends each reference in a parameter: with a path, or with the open blob of an object.
+    fn send_parameter(&self, name: &str) -> Result<(), Failure> {
+        let Session { workspaces, attempt, stream } = self;
+        let Some(value) = attempt.start.scope.get(name) else { return Ok(()) };
+        let value = self.retry(|| workspaces.resolve_large_values(value))?;
+        let objects = data::references_in(&value).filter(|it| it.name().is_none());
+        let objects: Vec<Digest> = objects.map(|it| it.hash()).collect();
+        self.retry(|| workspaces.prefetch(&objects))?;
+        for reference in data::references_in(&value) {
+            let path = self.retry(|| workspaces.provide_input(attempt, &reference))?;
+            let blob = match reference {
+                DataRef::Object { blob, .. } => Some(self.retry(|| workspaces.open_blob(blob))?),
+                DataRef::File { .. } | DataRef::Dir { .. } => None,
+            };
+            let path = path.as_ref().map(|path| path.as_os_str().as_bytes());
+            let message = json!({ "reference": reference.to_value().to_json(), "path": path });
+            reply(stream, &message, blob.as_ref()).map_err(Failure::Connection)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the matching files, unless `catalog.get` has put them in the step's directory.
+    fn send_artifacts(&self, text: &str) -> Result<(), Failure> {
+        let Session { workspaces, attempt, stream } = self;
+        let covers = |declared: &String| {
+            declared == text
+                || is_literal(text) && PathPattern::new(declared).is_ok_and(|it| it.matches(text))
+        };
+        let is_declared = attempt.start.task.catalog.get.iter().any(covers);
+        let Some(pattern) = PathPattern::new(text).ok().filter(|_| !is_declared) else {
+            return Ok(());
+        };
+        attempt.has_undeclared_inputs.store(true, Ordering::Relaxed);
+        let artifacts = attempt.start.scope.artifacts();
+        let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
+        let mut reader = ContentReader::new(*workspaces);
+        self.retry(|| reader.prefetch(tree.files().map(|(_, content)| content)))?;
+        for entry in tree.entries() {
+            let content = entry.content().or_else(|| tree.resolve_file(&entry.path));
+            // The step may still find a file that was not stored in its directory.
+            let Some(content) = content.filter(|it| it.is_available()) else { continue };
+            let file = self.retry(|| reader.open(content))?;
+            let path = entry.path.as_os_str().as_bytes();
+            let message = json!({ "path": path, "is_executable": content.is_executable });
+            reply(stream, &message, Some(&file)).map_err(Failure::Connection)?;
+        }
+        Ok(())
+    }
+
+    fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {
+        let deadline = Instant::now() + RETRY_PERIOD;
+        let is_running = || self.workspaces.attempts.get(self.attempt.start.fence).is_some();
+        loop {
+            match fetch() {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    if !is_running() {
+                        return Err(Failure::Data(Error::new(Code::NotFound, "the step has ended")));
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                fetched => return fetched.map_err(Failure::Data),
+            }
+        }
+    }
+}
+
+/// Sends a reply and waits for its acknowledgement, since the number of files in flight is limited.
+fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Result<()> {
+    let text = message.to_string();
+    let length = u32::try_from(text.len()).map_err(io::Error::other)?;
+    let frame = [&length.to_be_bytes()[..], text.as_bytes()].concat();
+    let attached = Vec::from_iter(file.map(File::as_fd));
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !attached.is_empty() {
+        control.push(SendAncillaryMessage::ScmRights(&attached));
+    }
+    let sent =
+        rustix::net::sendmsg(stream, &[IoSlice::new(&frame)], &mut control, SendFlags::NOSIGNAL)?;
+    stream.write_all(&frame[sent..])?;
+    stream.read_exact(&mut [0])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_names_one_attempt_and_survives_a_restart() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let load = |name| Key::load_or_create(&directory.path().join(name)).unwrap();
+        let token = load("a").token(Fence(7));
+        assert_eq!(load("a").authenticate(&token), Some(Fence(7)));
+        assert_eq!(load("a").authenticate(&token.replacen('7', "8", 1)), None);
+        assert_eq!(load("b").authenticate(&token), None);
+    }
+}

@@ -1,0 +1,525 @@
+//! Shared inputs: each `file` or `dir` value is unpacked once, and all steps of a worker read it.
+//!
+//! Permissions do not stop root, or a step that owns the files. An input is therefore checked before
+//! and after each use. Only files whose `ctime` is not older than the last check are hashed.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use dagmar_common::data::{self, DataRef, FileContent, FileLocation, display_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
+use dagmar_common::value::Value;
+use dagmar_storage::tree::{
+    ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
+};
+use dagmar_storage::{BlobSource, files, hash, regular_file};
+use dagmar_supervisor::sync::lock;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::io::Errno;
+use tracing::warn;
+use walkdir::WalkDir;
+
+use super::workspaces::Workspaces;
+use crate::remove_dir::remove_all;
+
+/// The disk space that a file takes besides its content.
+const FILE_OVERHEAD_BYTES: u64 = 4096;
+/// The number of inputs above which unused ones are evicted, however small they are.
+const INPUTS_MAX: usize = 20_000;
+/// A smaller input is cheaper to hash again than to wait a clock tick for.
+const SMALL_INPUT_BYTES: u64 = 1 << 20;
+/// Larger inputs are deleted in the background.
+const BACKGROUND_REMOVAL_BYTES: u64 = 256 << 20;
+/// A directory with fewer files is scanned for each step instead of being watched.
+const WATCHED_FILES_MIN: u64 = 256;
+/// inotify misses writes through a hard link elsewhere, so a watched directory is still scanned
+/// for one part in this many of the time.
+const SCAN_INTERVAL_FACTOR: u32 = 20;
+const NAME_BYTES_MAX: usize = 255;
+/// The extension of the file beside an input that records its last check.
+const VERIFIED_EXTENSION: &str = "verified";
+
+/// A reading of the file system's clock: seconds and nanoseconds.
+type FileTime = (i64, i64);
+
+pub struct SharedInputs {
+    root: PathBuf,
+    bytes_max: u64,
+    /// Read from disk on first use.
+    index: OnceLock<Mutex<Index>>,
+}
+
+#[derive(Default)]
+struct Index {
+    inputs: HashMap<String, Arc<Input>>,
+    bytes: u64,
+}
+
+struct Input {
+    directory: PathBuf,
+    bytes: u64,
+    /// Held while the input is unpacked or checked.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Files with an older `ctime` are intact. None if the input is not on disk.
+    verified_at: Option<FileTime>,
+    /// How often the input was discarded.
+    generation: u64,
+    last_used: Option<SystemTime>,
+    watch: Option<Watch>,
+}
+
+/// Reports changes in a directory since its last scan.
+struct Watch {
+    inotify: OwnedFd,
+    next_scan: Instant,
+}
+
+/// Keeps an input from being evicted.
+#[derive(Clone)]
+pub struct InputGuard {
+    pub reference: DataRef,
+    pub path: PathBuf,
+    input: Arc<Input>,
+    generation: u64,
+}
+
+impl SharedInputs {
+    pub fn new(root: PathBuf) -> Self {
+        SharedInputs { root, bytes_max: BLOB_CACHE_BYTES_MAX, index: OnceLock::new() }
+    }
+
+    /// Where steps find a file or directory. None for an object.
+    pub fn path_of(&self, reference: &DataRef) -> Option<PathBuf> {
+        Some(self.root.join(key_of(reference)).join(text_name(reference.name()?)))
+    }
+
+    /// Replaces the references to files and directories by their paths.
+    pub fn with_paths(&self, value: &Value) -> Value {
+        data::replace_references(value, |reference| {
+            Some(Value::text(&self.path_of(reference)?.to_string_lossy()))
+        })
+    }
+
+    /// Keeps an input that an adopted trial may be reading. None if it is not on disk.
+    pub fn adopt(&self, reference: &DataRef) -> Option<InputGuard> {
+        let input = self.index().inputs.get(&key_of(reference))?.clone();
+        let generation = lock(&input.state).generation;
+        let (reference, path) = (reference.clone(), self.path_of(reference)?);
+        Some(InputGuard { reference, path, input, generation })
+    }
+
+    /// Removes unused inputs, the least recently used first, to free up to `bytes`.
+    pub fn evict(&self, bytes: u64) {
+        self.evict_while(|_, freed| freed < bytes);
+    }
+
+    fn evict_while(&self, is_needed: impl Fn(&Index, u64) -> bool) {
+        let mut index = self.index();
+        let unused = index.inputs.iter().filter(|(_, input)| Arc::strong_count(input) == 1);
+        let mut unused: Vec<_> =
+            unused.map(|(key, input)| (lock(&input.state).last_used, key.clone())).collect();
+        unused.sort_unstable();
+        let (mut freed, mut trash) = (0, Vec::new());
+        for (_, key) in unused {
+            if !is_needed(&index, freed) {
+                break;
+            }
+            let Some(input) = index.inputs.remove(&key) else { continue };
+            index.bytes = index.bytes.saturating_sub(input.bytes);
+            freed = input.bytes.saturating_add(freed);
+            trash.extend(self.discard(&input, &mut lock(&input.state)));
+        }
+        drop(index);
+        delete(trash, freed > BACKGROUND_REMOVAL_BYTES);
+    }
+
+    fn index(&self) -> MutexGuard<'_, Index> {
+        lock(self.index.get_or_init(|| Mutex::new(self.read_index())))
+    }
+
+    fn read_index(&self) -> Index {
+        let (mut index, mut trash) = (Index::default(), Vec::new());
+        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
+            let (key, directory) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            if key.starts_with('.') {
+                trash.push(directory);
+            } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
+                let state = State {
+                    verified_at: Some(read_verified_at(&directory).unwrap_or_default()),
+                    last_used: entry.metadata().and_then(|it| it.modified()).ok(),
+                    ..State::default()
+                };
+                index.bytes = index.bytes.saturating_add(bytes);
+                index.inputs.insert(key, Arc::new(Input { directory, bytes, state: state.into() }));
+            }
+        }
+        delete(trash, true);
+        index
+    }
+
+    /// The entry of an input. Older inputs make room for a new one.
+    fn reserve(&self, reference: &DataRef) -> Arc<Input> {
+        let (key, mut index) = (key_of(reference), self.index());
+        if let Some(input) = index.inputs.get(&key) {
+            return input.clone();
+        }
+        let (directory, bytes) = (self.root.join(&key), disk_bytes(reference));
+        let input = Arc::new(Input { directory, bytes, state: Mutex::default() });
+        index.inputs.insert(key, input.clone());
+        // The size is only a claim so far, and must not evict everything.
+        let is_full = index.bytes > self.bytes_max || index.inputs.len() > INPUTS_MAX;
+        index.bytes = index.bytes.saturating_add(bytes);
+        drop(index);
+        if is_full {
+            self.shrink();
+        }
+        input
+    }
+
+    /// Evicts a little more than necessary, so that not every new input sorts the index.
+    fn shrink(&self) {
+        self.evict_while(|index, _| {
+            index.bytes > self.bytes_max / 10 * 9 || index.inputs.len() > INPUTS_MAX / 10 * 9
+        });
+    }
+
+    /// Takes an input away at once, and returns what is left to delete.
+    fn discard(&self, input: &Input, state: &mut State) -> Option<PathBuf> {
+        *state = State { generation: state.generation + 1, ..State::default() };
+        let _ = fs::remove_file(input.directory.with_extension(VERIFIED_EXTENSION));
+        let trash = self.temporary_path();
+        fs::rename(&input.directory, &trash).ok().map(|()| trash)
+    }
+
+    fn temporary_path(&self) -> PathBuf {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        self.root.join(format!(".{started}-{}", NEXT.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// The `ctime` that a change would get now.
+    fn now(&self) -> Result<FileTime, Error> {
+        let read = File::open(&self.root).and_then(|root| {
+            root.set_modified(SystemTime::now())?;
+            root.metadata()
+        });
+        read.map(|it| changed_at(&it)).map_err(|it| Error::storage("write to", &self.root, &it))
+    }
+
+    /// A time that is later than all changes so far. The clock advances only every few
+    /// milliseconds.
+    fn next_tick(&self) -> Result<FileTime, Error> {
+        let first = self.now()?;
+        loop {
+            let now = self.now()?;
+            if now != first {
+                return Ok(now);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Workspaces {
+    /// Makes a file or directory available to a step. Returns None for an object.
+    pub(super) fn acquire_input(&self, reference: &DataRef) -> Result<Option<InputGuard>, Error> {
+        let inputs = &self.inputs;
+        let Some(path) = inputs.path_of(reference) else { return Ok(None) };
+        let input = inputs.reserve(reference);
+        let mut state = lock(&input.state);
+        let is_new =
+            state.verified_at.is_none() || !self.verify(reference, &path, &input, &mut state)?;
+        if is_new {
+            let staging = inputs.temporary_path();
+            let unpacked = self.unpack_input(reference, &input, &staging);
+            state.verified_at = Some(unpacked.inspect_err(|_| self.remove(&staging))?);
+        }
+        state.last_used = Some(SystemTime::now());
+        let generation = state.generation;
+        drop(state);
+        if is_new && inputs.index().bytes > inputs.bytes_max {
+            inputs.shrink();
+        }
+        Ok(Some(InputGuard { reference: reference.clone(), path, input, generation }))
+    }
+
+    /// Fails if an input was modified since it was acquired.
+    pub(super) fn check_input(&self, guard: &InputGuard) -> Result<(), Error> {
+        let InputGuard { reference, path, input, generation } = guard;
+        let mut state = lock(&input.state);
+        if state.generation == *generation && self.verify(reference, path, input, &mut state)? {
+            return Ok(());
+        }
+        let name = reference.name().map(display_path).unwrap_or_default();
+        let message = format!("the read-only input `{name}` was modified while the step ran");
+        Err(Error::new(Code::BadProject, message)
+            .with_detail("steps share their inputs, so the modified copy was discarded")
+            .with_help("copying the input to $DAGMAR_SCRATCH before changing it"))
+    }
+
+    /// Whether an input is intact. If not, it is discarded.
+    fn verify(
+        &self,
+        reference: &DataRef,
+        path: &Path,
+        input: &Input,
+        state: &mut State,
+    ) -> Result<bool, Error> {
+        if state.watch.as_ref().is_some_and(Watch::is_quiet) {
+            return Ok(true);
+        }
+        state.watch = None;
+        let (started, since) = (Instant::now(), state.verified_at.unwrap_or_default());
+        let is_large =
+            matches!(reference, DataRef::Dir { tree, .. } if tree.files >= WATCHED_FILES_MIN);
+        let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
+        let mut inotify = is_large.then(|| inotify::init(flags).ok()).flatten();
+        let has_newer = scan(path, since, &mut inotify);
+        let next_scan = Instant::now() + started.elapsed() * SCAN_INTERVAL_FACTOR;
+        if has_newer {
+            let now = self.inputs.now()?;
+            if !self.has_content(reference, path, since)? {
+                let trash = self.inputs.discard(input, state);
+                delete(Vec::from_iter(trash), input.bytes > BACKGROUND_REMOVAL_BYTES);
+                return Ok(false);
+            }
+            state.verified_at = Some(now);
+        }
+        state.watch = inotify.map(|inotify| Watch { inotify, next_scan });
+        Ok(true)
+    }
+
+    /// Compares an input with its listing. Files that are older than `since` are not read.
+    fn has_content(&self, reference: &DataRef, path: &Path, since: FileTime) -> Result<bool, Error> {
+        let tree = match reference {
+            DataRef::File { content, .. } => return Ok(self.is_same_file(path, content, since)),
+            DataRef::Dir { tree, .. } => Tree::load(self, tree)?,
+            DataRef::Object { .. } => return Ok(false),
+        };
+        let mut walk = Walk::new(path);
+        let is_same = |entry: &Entry| match (walk.next(), &entry.kind) {
+            (Some(Ok((found, _))), _) if *found != *entry.path => false,
+            (Some(Ok((found, Found::File))), EntryKind::File(content)) => {
+                self.is_same_file(&path.join(found), content, since)
+            }
+            (Some(Ok((_, Found::Link(found)))), EntryKind::Link(target)) => *found == **target,
+            (Some(Ok((_, Found::EmptyDir))), EntryKind::EmptyDir) => true,
+            _ => false,
+        };
+        let is_dir = fs::symlink_metadata(path).is_ok_and(|it| it.is_dir());
+        Ok(is_dir && tree.entries().iter().all(is_same) && walk.next().is_none())
+    }
+
+    fn is_same_file(&self, path: &Path, content: &FileContent, since: FileTime) -> bool {
+        let Ok(found) = fs::symlink_metadata(path) else { return false };
+        let is_executable = found.mode() & 0o100 != 0;
+        if !found.is_file() || (found.len(), is_executable) != (content.size, content.is_executable)
+        {
+            return false;
+        }
+        if changed_at(&found) < since {
+            return true;
+        }
+        // The store changes the `ctime` of its blobs, and knows when it did.
+        if let Ok(store) = self.store()
+            && fs::metadata(store.path(content.hash)).is_ok_and(|blob| blob.ino() == found.ino())
+        {
+            return store.read(content.hash).is_ok();
+        }
+        // The content of an object in a bucket has no known hash, so any change to it counts.
+        !is_in_bucket(content)
+            && regular_file::open(path).and_then(hash).is_ok_and(|it| it == content.hash)
+    }
+
+    /// Unpacks an input in `staging` and moves it into place. Returns when it was intact.
+    fn unpack_input(
+        &self,
+        reference: &DataRef,
+        input: &Input,
+        staging: &Path,
+    ) -> Result<FileTime, Error> {
+        let name = text_name(reference.name().unwrap_or(Path::new("")));
+        let (tree, into) = match reference {
+            DataRef::File { content, .. } => {
+                (Tree::new(vec![Entry::file(name, content.clone())])?, staging.to_owned())
+            }
+            DataRef::Dir { tree, .. } => (Tree::load(self, tree)?, staging.join(name)),
+            DataRef::Object { .. } => (Tree::default(), staging.to_owned()),
+        };
+        tree.files().try_for_each(|(path, content)| check_claimed_hash(path, content))?;
+        let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
+        let tree = self.link_large_files(tree, &into)?;
+        Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
+        for (path, content) in tree.files() {
+            let (path, mode) = (into.join(path), if content.is_executable { 0o555 } else { 0o444 });
+            fs::set_permissions(&path, Permissions::from_mode(mode))
+                .map_err(|error| Error::storage("write", &path, &error))?;
+        }
+        let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
+        let verified_at = if is_small { self.inputs.now() } else { self.inputs.next_tick() }?;
+        fs::rename(staging, &input.directory)
+            .map_err(|error| Error::storage("write", &input.directory, &error))?;
+        if !is_small {
+            let text = format!("{} {} {}", verified_at.0, verified_at.1, boot_id());
+            // Without the record, the next daemon hashes all files.
+            let _ = fs::write(input.directory.with_extension(VERIFIED_EXTENSION), text);
+        }
+        Ok(verified_at)
+    }
+
+    /// Hard-links large blobs, unless a step could destroy the only copy by accident. Returns the
+    /// entries that remain to be written.
+    fn link_large_files(&self, tree: Tree, into: &Path) -> Result<Tree, Error> {
+        let is_linkable = |content: &FileContent| {
+            content.location == FileLocation::Blob
+                && content.size > PACKED_FILE_BYTES_MAX
+                && !content.is_executable
+        };
+        let store = self.store()?;
+        let is_safe = store.is_cache() || !rustix::process::geteuid().is_root();
+        if !is_safe || !tree.files().any(|(_, content)| is_linkable(content)) {
+            return Ok(tree);
+        }
+        ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
+        let link = |path: &Path, content: &FileContent| -> Option<()> {
+            let blob = self.open_blob(content.hash).ok()?;
+            blob.metadata().ok().filter(|it| it.len() == content.size)?;
+            files::create_dir_all(path.parent()?).ok()?;
+            blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
+            fs::hard_link(store.path(content.hash), path).ok()
+        };
+        let mut entries = tree.into_entries();
+        // What cannot be linked is copied, which also reports the errors.
+        entries.retain(|entry| {
+            let content = entry.content().filter(|content| is_linkable(content));
+            content.and_then(|content| link(&into.join(&entry.path), content)).is_none()
+        });
+        Tree::new(entries)
+    }
+}
+
+impl Watch {
+    fn is_quiet(&self) -> bool {
+        Instant::now() < self.next_scan
+            && rustix::io::read(&self.inotify, &mut [0_u8; 512][..]) == Err(Errno::AGAIN)
+    }
+}
+
+/// Whether anything at or below `path` may have changed since a time. Watches the directories with
+/// `inotify`, or drops it at the limit of watches.
+fn scan(path: &Path, since: FileTime, inotify: &mut Option<OwnedFd>) -> bool {
+    let events = WatchFlags::ALL_EVENTS
+        .difference(WatchFlags::ACCESS | WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE);
+    let mut has_newer = false;
+    for entry in WalkDir::new(path).follow_root_links(false) {
+        let Ok(entry) = entry else { return true };
+        if entry.file_type().is_dir() {
+            inotify.take_if(|fd| inotify::add_watch(&*fd, entry.path(), events).is_err());
+        }
+        has_newer |= !entry.metadata().is_ok_and(|it| changed_at(&it) < since);
+    }
+    has_newer
+}
+
+/// Checks the hashes that unpacking does not. A false one would poison the input for other runs.
+fn check_claimed_hash(path: &Path, content: &FileContent) -> Result<(), Error> {
+    let actual = match &content.location {
+        FileLocation::Bucket(object) => object.identity(content.size),
+        _ if content.size == 0 => Digest::of(b""),
+        _ => content.hash,
+    };
+    if actual == content.hash {
+        return Ok(());
+    }
+    let message = format!("the input `{}` does not match its hash", display_path(path));
+    Err(Error::new(Code::Damaged, message).with_help("submitting the run again"))
+}
+
+fn is_in_bucket(content: &FileContent) -> bool {
+    matches!(content.location, FileLocation::Bucket(_))
+}
+
+fn changed_at(metadata: &Metadata) -> FileTime {
+    (metadata.ctime(), metadata.ctime_nsec())
+}
+
+/// The name of an input's directory: `HASH-BYTES`.
+fn key_of(reference: &DataRef) -> String {
+    let kind = match reference {
+        DataRef::File { content, .. } => u8::from(content.is_executable),
+        DataRef::Dir { .. } => 2,
+        DataRef::Object { .. } => 3,
+    };
+    let name = reference.name().unwrap_or(Path::new("")).as_os_str().as_bytes();
+    let hash = Digest::of(&[&[kind][..], &reference.hash().0, name].concat());
+    format!("{hash:.40}-{}", disk_bytes(reference))
+}
+
+fn disk_bytes(reference: &DataRef) -> u64 {
+    let files = if let DataRef::Dir { tree, .. } = reference { tree.files } else { 1 };
+    files.saturating_mul(FILE_OVERHEAD_BYTES).saturating_add(reference.size())
+}
+
+/// A name that JSON can hold: bytes that are not UTF-8 become `%XX`.
+fn text_name(name: &Path) -> PathBuf {
+    let escape = |component: &std::ffi::OsStr| {
+        let mut text = String::new();
+        for chunk in component.as_bytes().utf8_chunks() {
+            text.push_str(chunk.valid());
+            text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+        }
+        // The end has the extension.
+        while text.len() > NAME_BYTES_MAX {
+            text.remove(0);
+        }
+        text
+    };
+    name.iter().map(escape).collect()
+}
+
+/// Inputs are not synced, so a check holds only until the host restarts.
+fn read_verified_at(directory: &Path) -> Option<FileTime> {
+    let text = fs::read_to_string(directory.with_extension(VERIFIED_EXTENSION)).ok()?;
+    let mut words = text.splitn(3, ' ');
+    let time = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    (words.next()? == boot_id()).then_some(time)
+}
+
+fn boot_id() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}
+
+/// What is not deleted now is deleted by the next daemon.
+fn delete(paths: Vec<PathBuf>, in_background: bool) {
+    if paths.is_empty() {
+        return;
+    }
+    let work = move || {
+        for path in paths {
+            if let Err(error) = remove_all(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                warn!("cannot remove the input {}: {error}", path.display());
+            }
+        }
+    };
+    if in_background {
+        drop(std::thread::Builder::new().name("inputs".to_owned()).spawn(work));
+    } else {
+        work();
+    }
+}
