@@ -45,7 +45,9 @@ fn is_searched(names: &[&str]) -> bool {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
         // Files of steps and their virtual environments, which may contain links.
-        [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => false,
+        [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => {
+            false
+        }
         _ => true,
     }
 }

@@ -113,8 +113,16 @@ fn the_watermark_is_synced_during_continuous_writes() {
 }
 
 /// Files that a daemon recreates when it starts, or fetches again.
-const REPLACEABLE: [&str; 6] =
-    ["c/address", "w/python", "w/workspaces", "w/scratch", "w/inputs", "w/records", "w/running", "w/blobs"];
+const REPLACEABLE: [&str; 8] = [
+    "c/address",
+    "w/python",
+    "w/workspaces",
+    "w/scratch",
+    "w/inputs",
+    "w/records",
+    "w/running",
+    "w/blobs",
+];
 
 #[test]
 fn daemon_files_are_synced_before_they_are_renamed() {

@@ -10,7 +10,7 @@ def _steps(project: Project) -> None:
     project.copy_fixture("objects")
 
 
-def test_only_functions_receive_objects(project: Project) -> None:
+def test_python_code_receives_objects(project: Project) -> None:
     project.run("""
         steps:
           make:
@@ -18,12 +18,12 @@ def test_only_functions_receive_objects(project: Project) -> None:
             command: models.make_with_size
             returns: [{name: model, kind: object}, size]
           use: {command_type: python, command: models.use_with_size, needs: [make]}
-          shell: {command: 'echo ${model%/*}', needs: [use]}
+          shell: {command: 'echo $model', needs: [use]}
           script: {command: 'python3 script.py', needs: [make]}
     """)
     assert project.logs("use") == "Model 3 4\n"
-    assert project.logs("script") == "the object 'model' is not available\n"
-    assert project.logs("shell") == "object of type models.Model in model\n"
+    assert project.logs("script") == "3\n"
+    assert '"type": "models.Model"' in project.logs("shell")
 
 
 def test_step_api_passes_objects_and_files(project: Project) -> None:
@@ -94,7 +94,7 @@ def test_object_lives_as_long_as_a_parameter_refers_to_it(project: Project) -> N
         parameters: {l: [1, 2]}
         x-make: &make
           {command_type: python, command: models.step_name, returns: [{name: df, kind: object}]}
-        x-count: &count {command_type: python, command: models.count_pickles}
+        x-show: &show {command_type: python, command: models.show_both}
         steps:
           a: {<<: *make, next: b}
           b: {<<: *make, next: s}
@@ -106,12 +106,10 @@ def test_object_lives_as_long_as_a_parameter_refers_to_it(project: Project) -> N
             branch:
               steps:
                 i: {type: map, iterate_on: l, iterate_as: y, branch: {steps: {m: *make}}}
-          all: {<<: *count, needs: [o]}
+          all: {<<: *show, needs: [o]}
         sections:
-          s: {steps: {c: *make, count: {<<: *count, needs: [c]}}}
+          s: {steps: {c: *make, show: {<<: *show, needs: [c]}}}
     """)
-    assert project.logs("s.dag.count") == "{'b'} {'s.dag.c'} 2\n"
+    assert project.logs("s.dag.show") == "{'b'} {'s.dag.c'}\n"
     nested = [[{"o[0].i[0].m"}, {"o[0].i[1].m"}], [{"o[1].i[0].m"}, {"o[1].i[1].m"}]]
-    assert project.logs("all") == f"None {nested} 4\n"
-    stages = [entry["stage"] for entry in project.run_log()["steps"]["b"]["data_catalog"]]
-    assert stages.count("put") == 1
+    assert project.logs("all") == f"None {nested}\n"

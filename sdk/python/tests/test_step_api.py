@@ -42,18 +42,19 @@ def test_metrics_go_to_the_run_log_and_not_to_later_steps(project: Project) -> N
     assert "fit    kind=tree  loss=0.001 (of 200)  score=0.5" in project.dagmar("show", "r").stdout
 
 
-def test_undeclared_secrets_and_files_are_not_available(project: Project) -> None:
+def test_only_declared_secrets_and_upstream_files_are_available(project: Project) -> None:
     project.write(".env", "TOKEN=secret\n")
     pipeline = """
         secrets: {type: dotenv}
         steps:
           make: {command: echo x > x.txt, catalog: {put: [x.txt]}}
-          use: {command_type: python, command: steps.get_undeclared, needs: [make]}
+          before: {command: "true", needs: []}
+          use: {command_type: python, command: steps.get_undeclared, needs: [before]}
     """
     project.run(pipeline, "--isolated")
     secret_error, file_error = project.logs("use").splitlines()
     assert "`secrets: [TOKEN]`" in secret_error
-    assert "get: ['x.txt']" in file_error
+    assert "artifact 'x.txt' not found" in file_error
 
 
 def test_each_interactive_session_starts_empty() -> None:

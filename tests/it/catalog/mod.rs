@@ -2,4 +2,5 @@
 
 pub mod artifacts;
 pub mod lost_blobs;
+pub mod returned_data;
 pub mod stores;

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::env;
-use std::fs::{self, OpenOptions};
 use std::ffi::OsStr;
+use std::fs::{self, OpenOptions};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -392,7 +392,11 @@ fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<R
     };
     let home = data_dir.join("work");
     create_private_dir(&home)?;
-    let granted = run_as.grant_access(data_dir, &home, &["workspaces", "scratch", "inputs", "python", "tasks"]);
+    let granted = run_as.grant_access(
+        data_dir,
+        &home,
+        &["workspaces", "scratch", "inputs", "python", "tasks"],
+    );
     granted.map_err(|error| Error::storage("open", data_dir, &error))?;
     run_as.set_environment(inherited_variables(), &home);
     run_as.clone().install().map_err(|error| {

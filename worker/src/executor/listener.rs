@@ -150,17 +150,15 @@ impl Listener {
                 self.reports.push(TrialReport::Returned { fence, started: true });
                 return;
             }
-            Some(TrialStatus::Succeeded) => {
-                collect_outputs(&running, &|bytes| {
-                    let text = LogText {
-                        stream: LogStream::Stderr,
-                        at: Some(clock::wall()),
-                        omitted_bytes: 0,
-                        bytes,
-                    };
-                    self.shared.logs.append(fence, text);
-                })
-            }
+            Some(TrialStatus::Succeeded) => collect_outputs(&running, &|bytes| {
+                let text = LogText {
+                    stream: LogStream::Stderr,
+                    at: Some(clock::wall()),
+                    omitted_bytes: 0,
+                    bytes,
+                };
+                self.shared.logs.append(fence, text);
+            }),
             Some(status) => {
                 let mut code_outputs = outputs::read_identities(&running.output);
                 running.remove_outputs();

@@ -127,7 +127,8 @@ impl AttemptTable {
         let is_pristine = metadata.is_dir()
             && metadata.mode() & 0o777 == SCRATCH_MODE
             && fs::read_dir(&scratch).is_ok_and(|mut entries| entries.next().is_none());
-        let (mut free, renamed) = (lock(&self.free), self.root.join(format!("{FREE_PREFIX}{fence}")));
+        let (mut free, renamed) =
+            (lock(&self.free), self.root.join(format!("{FREE_PREFIX}{fence}")));
         if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
             free.push(renamed);
             return None;
@@ -135,8 +136,10 @@ impl AttemptTable {
         Some(scratch)
     }
 
-    /// The scratch directories that an earlier daemon left, except for those of running trials.
-    pub(super) fn stale(&self, is_running: impl Fn(Fence) -> bool) -> Vec<PathBuf> {
+    /// Forgets the attempts of an earlier daemon that no longer run, and returns the scratch
+    /// directories to remove.
+    pub(super) fn forget_stale(&self, is_running: impl Fn(Fence) -> bool) -> Vec<PathBuf> {
+        lock(&self.by_fence).retain(|fence, _| is_running(*fence));
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let is_stale = |entry: &fs::DirEntry| {
             let name = entry.file_name().to_string_lossy().into_owned();

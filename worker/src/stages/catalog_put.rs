@@ -123,7 +123,8 @@ impl<'a> OutputWriter<'a> {
                             && step.is_project_file(&directory.join(path))
                     }
                 };
-                let matches = Matches::following(&pattern, directory, step.has_succeeded, step.inputs)?;
+                let matches =
+                    Matches::following(&pattern, directory, step.has_succeeded, step.inputs)?;
                 has_match |= matches.is_directory();
                 let mut matches = matches
                     .inspect(|_| has_match = true)

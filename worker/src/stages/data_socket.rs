@@ -32,6 +32,7 @@ use serde_json::{Value as Json, json};
 use super::attempts::Attempt;
 use super::jobs::stage_thread;
 use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
+use crate::run_as;
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,7 +80,9 @@ impl DataSocket {
         // The address of a socket has at most 107 bytes.
         let parent = File::open(parent)?;
         let listener = UnixListener::bind(format!("/proc/self/fd/{}/socket", parent.as_raw_fd()))?;
-        fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+        // The socket has the group of the task user, if there is one.
+        let mode = if run_as::current().is_some() { 0o660 } else { 0o600 };
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
         let incoming = listener.try_clone()?;
         stage_thread("data").spawn(move || accept(&incoming, key, &workspaces))?;
         Ok(DataSocket { path, key, listener })
@@ -233,7 +236,10 @@ impl Session<'_> {
             match fetch() {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
                     if !is_running() {
-                        return Err(Failure::Data(Error::new(Code::NotFound, "the step has ended")));
+                        return Err(Failure::Data(Error::new(
+                            Code::NotFound,
+                            "the step has ended",
+                        )));
                     }
                     std::thread::sleep(RETRY_DELAY);
                 }

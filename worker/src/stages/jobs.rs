@@ -105,7 +105,8 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                 return Some(JobResult::CacheHit(outcome));
             }
             let prepared = prepared.and_then(|workspace| {
-                let remove = |_: &Error| workspace.iter().for_each(|it| workspaces.remove(&it.path));
+                let remove =
+                    |_: &Error| workspace.iter().for_each(|it| workspaces.remove(&it.path));
                 workspaces.prepare_inputs(&start).inspect_err(remove)?;
                 Ok(workspace)
             });

@@ -204,7 +204,7 @@ impl Stages {
                 let _ = self.jobs.send(Job::Remove(path, None));
             }
         }
-        for scratch in self.workspaces.attempts.stale(is_running) {
+        for scratch in self.workspaces.attempts.forget_stale(is_running) {
             let _ = self.jobs.send(Job::Remove(scratch, None));
         }
     }

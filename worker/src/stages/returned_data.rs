@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataRef, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand};
+use dagmar_common::graph::{
+    Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand,
+};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;

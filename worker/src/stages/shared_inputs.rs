@@ -304,7 +304,12 @@ impl Workspaces {
     }
 
     /// Compares an input with its listing. Files that are older than `since` are not read.
-    fn has_content(&self, reference: &DataRef, path: &Path, since: FileTime) -> Result<bool, Error> {
+    fn has_content(
+        &self,
+        reference: &DataRef,
+        path: &Path,
+        since: FileTime,
+    ) -> Result<bool, Error> {
         let tree = match reference {
             DataRef::File { content, .. } => return Ok(self.is_same_file(path, content, since)),
             DataRef::Dir { tree, .. } => Tree::load(self, tree)?,

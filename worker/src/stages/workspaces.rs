@@ -325,8 +325,15 @@ impl Workspaces {
                 };
                 let own = own.into_iter().flat_map(Path::canonicalize);
                 let allowed: Vec<_> = own.chain(input_paths.iter().cloned()).collect();
-                Returner { task, kinds, step, scratch: &scratch, inputs: &inputs, allowed: &allowed }
-                    .store(&mut writer, &mut outcome.outputs)?;
+                Returner {
+                    task,
+                    kinds,
+                    step,
+                    scratch: &scratch,
+                    inputs: &inputs,
+                    allowed: &allowed,
+                }
+                .store(&mut writer, &mut outcome.outputs)?;
             }
         }
         large_values::offload(&mut writer, &mut outcome.outputs)?;

@@ -183,11 +183,7 @@ impl Environments {
         let preceding =
             start.preceding_steps.as_ref().map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
-        let key = ScopeKey {
-            preceding,
-            variables_hash: hash,
-            ..key_of(start, &start.scope, task)
-        };
+        let key = ScopeKey { preceding, variables_hash: hash, ..key_of(start, &start.scope, task) };
         if !self.is_intact(&key) {
             // Keep the count: running trials will still release the damaged environment.
             let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
@@ -337,7 +333,9 @@ impl Environments {
         let latest = self.by_key.get_mut(&key)?;
         let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
-        if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task)) || base(scope) != base(&start.scope) {
+        if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task))
+            || base(scope) != base(&start.scope)
+        {
             return None;
         }
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;

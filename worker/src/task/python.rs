@@ -165,7 +165,8 @@ impl PythonSdk {
             && argv.push(mode.as_bytes())
             && arguments.iter().all(|word| argv.push(word.as_bytes()));
         for declared in &task.returns {
-            let kind = if declared.declared_type.is_data() { "path" } else { declared.kind.as_str() };
+            let kind =
+                if declared.declared_type.is_data() { "path" } else { declared.kind.as_str() };
             is_valid &= argv.push(format!("{}={kind}", declared.name).as_bytes());
         }
         is_valid.then(|| (argv, interpreter.display().to_string()))

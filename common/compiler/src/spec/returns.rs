@@ -75,7 +75,15 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
             report.error(DiagnosticCode::SynonymousKeys, field.key.span, message);
             return None;
         }
-        Some(field) => parameter::read_kind(field, report)?,
+        Some(field) => {
+            let declared_type = parameter::read_kind(field, report)?;
+            if declared_type.is_data() && kind == Some(ReturnKind::Metric) {
+                let message = format!("a metric cannot have `type: {}`", declared_type.as_str());
+                report.error(DiagnosticCode::WrongType, field.span(), message);
+                return None;
+            }
+            declared_type
+        }
         None => ParameterKind::Any,
     };
     let name = name.text(report)?;

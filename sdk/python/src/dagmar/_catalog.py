@@ -5,15 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from typing import Any, BinaryIO
 
-from dagmar import _objects, _outputs
+from dagmar import _data, _outputs
 
-#: The subdirectory of the object directory where the worker stages the files of earlier steps.
-_STAGED = "of the run"
-#: The subdirectory of the object directory with hard links to the files that this step has put.
-_LINKS = "of the step"
 #: Directories that patterns never match.
 _EXCLUDED = (".dagmar", ".git")
+_COPY_BYTES = 1 << 20
 _WILDCARD = re.compile(r"[*?\[]")
 #: Characters in file names that the worker would interpret as pattern syntax.
 _PATTERN_SYNTAX = re.compile(r"[*?\[{]")
@@ -29,26 +27,35 @@ def put(name: str) -> bool:
     _outputs.append([_outputs.record("put", "file", pattern)])
     if "DAGMAR_OUTPUT" in os.environ:
         for file in files:
-            _link(file, os.path.join(_objects.directory(), _LINKS, file))
+            _link(file, os.path.join(_data.private_directory("put"), file))
     return True
 
 
 def get(name: str, folder: str) -> list[str]:
     """Copies the files that match `name` to their own paths or into `folder`. Returns the paths."""
     name = os.path.normpath(name)
-    root = os.path.join(_objects.directory(), _STAGED)
-    matches = _find(root, name)
-    if not matches:
-        root, matches = ".", _find(".", name)
     # Inside `folder`, a file keeps the part of its path after the pattern's fixed prefix.
     wildcard = _WILDCARD.search(name)
     base = os.path.dirname(name[: wildcard.start()] if wildcard else name)
-    targets = []
-    for path in matches:
-        target = os.path.join(folder, os.path.relpath(path, base or ".")) if folder else path
-        _copy(os.path.join(root, path), target)
-        targets.append(target)
-    return targets
+
+    def target_of(path: str) -> str:
+        return os.path.join(folder, os.path.relpath(path, base or ".")) if folder else path
+
+    def receive(reply: dict[str, Any], file: BinaryIO) -> str:
+        target = target_of(_data.path_in(reply))
+        _copy(file, target, reply["is_executable"])
+        return target
+
+    if _data.has_worker() and (targets := _data.request("artifacts", name, receive)):
+        return targets
+    # The step has declared these files, or has written them itself.
+    paths = _find(".", name)
+    for path in paths:
+        target = target_of(path)
+        if not (os.path.exists(target) and os.path.samefile(path, target)):
+            with open(path, "rb") as file:
+                _copy(file, target, os.access(path, os.X_OK))
+    return [target_of(path) for path in paths]
 
 
 def destination(name: str, folder: str) -> str:
@@ -85,14 +92,15 @@ def _link(file: str, link: str) -> None:
         os.link(file, link)
 
 
-def _copy(source: str, target: str) -> None:
-    if os.path.exists(target) and os.path.samefile(source, target):
-        return
+def _copy(source: BinaryIO, target: str, is_executable: bool) -> None:
     # Imported lazily: `shutil` loads six native libraries, which slows down every fork.
-    from shutil import copy2
+    from shutil import copyfileobj
 
-    os.makedirs(os.path.dirname(target) or ".", exist_ok=True)
+    directory = os.path.dirname(target) or "."
+    os.makedirs(directory, exist_ok=True)
     # The rename keeps concurrent steps from reading a partial file.
-    temporary = f"{target}.{os.getpid()}.new"
-    copy2(source, temporary)
+    temporary = os.path.join(directory, f".{os.urandom(8).hex()}.new")
+    flags, mode = os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o777 if is_executable else 0o666
+    with open(os.open(temporary, flags, mode), "wb") as copy:
+        copyfileobj(source, copy, _COPY_BYTES)
     os.replace(temporary, target)

@@ -12,7 +12,7 @@ import os
 import sys
 from typing import Any, TextIO
 
-from dagmar import _objects
+from dagmar import _data
 from dagmar._parameters import INPUTS
 from dagmar._runner import StepError
 
@@ -33,13 +33,12 @@ def execute(path: str, output_path: str, output_tag: str) -> tuple[dict[str, Any
     notebook = _read(path)
     runner = _CellRunner(shell)
     plain, objects = {}, {}
-    for name, stored in INPUTS.all().items():
+    for name in _data.names():
         if name.isidentifier() and not keyword.iskeyword(name):
-            value = _objects.load(stored)
-            if value is stored:
-                plain[name] = value
+            if _data.kinds_in(name):
+                objects[name] = _data.load(name, is_argument=True)
             else:
-                objects[name] = value
+                plain[name] = INPUTS.get(name)
     cells = notebook["cells"]
     # The parameters go after the cell with the defaults, in order to override them.
     defaults = [index for index, cell in enumerate(cells) if "parameters" in _tags(cell)]

@@ -1,109 +1,77 @@
-"""Pickled objects. The pickle is a catalog file, and the parameter holds a reference to it."""
+"""The file format of Python objects: a pickle whose large buffers can be mapped into memory.
+
+A file has the pickle (protocol 5), its out-of-band buffers at aligned offsets, the offset and the
+length of each of these parts, and their number. All numbers have 64 bits and are little-endian.
+"""
 
 from __future__ import annotations
 
 import os
 import pickle
-from typing import Any
+import struct
+from typing import Any, BinaryIO
 
-from dagmar import _outputs
+_PART = struct.Struct("<QQ")
+_COUNT = struct.Struct("<Q")
 
-try:
-    # `hashlib` loads OpenSSL, which takes longer than a whole warm step.
-    from _blake2 import blake2b
-except ImportError:
-    from hashlib import blake2b
-
-#: The prefix of the catalog names of pickles.
-CATALOG_PREFIX = ".dagmar/objects/"
-
-#: The object directory of a program that runs outside a step.
-_DEFAULT_DIRECTORY = os.path.abspath(CATALOG_PREFIX)
-
-#: A reference reads `object of type TYPE in PARAMETER/HASH`.
-_REFERENCE_PREFIX = "object of type "
-
-#: The pickles that this process has written.
-_SAVED: set[str] = set()
+#: Enough for any vector instruction, and what Arrow expects.
+_ALIGNMENT = 64
+#: Smaller buffers stay in the pickle.
+_OUT_OF_BAND_BYTES_MIN = 4096
+#: Smaller files are read, because each mapping holds a file descriptor.
+_MAPPED_BYTES_MIN = 1 << 20
 
 
-def directory() -> str:
-    """The directory whose files the worker stores in the catalog.
-
-    Each parameter has a subdirectory. Files are named by their content hash, because lists and
-    other parameters can still refer to earlier objects.
-    """
-    return os.path.normpath(os.environ.get("DAGMAR_OBJECTS", _DEFAULT_DIRECTORY))
-
-
-def save(name: str, value: object) -> str:
-    """Pickles an object and returns a reference to it."""
-    data = _pickle(name, value)
-    root, path = directory(), os.path.join(name, blake2b(data, digest_size=12).hexdigest())
-    _SAVED.add(path)
-    os.makedirs(os.path.join(root, name), exist_ok=True)
-    # The rename keeps concurrent steps from reading a partial file.
-    temporary = os.path.join(root, f".new-{os.getpid()}")
-    with open(temporary, "wb") as file:
-        file.write(data)
-    os.replace(temporary, os.path.join(root, path))
-    return f"{_REFERENCE_PREFIX}{type(value).__module__}.{type(value).__qualname__} in {path}"
-
-
-def remove_inputs(name: str) -> None:
-    """Removes the objects that this step received as `name`, so that they are not stored again."""
-    for file in os.listdir(os.path.join(directory(), name)):
-        if os.path.join(name, file) not in _SAVED:
-            os.remove(os.path.join(directory(), name, file))
-
-
-def catalog_name(reference: str) -> str:
-    return CATALOG_PREFIX + reference.partition(" in ")[2]
-
-
-def put_record(reference: str) -> str:
-    """The output record that stores an object which the step does not declare."""
-    return _outputs.record("put", "file", catalog_name(reference))
-
-
-def _pickle(name: str, value: object) -> bytes:
+def write(name: str, value: object, file: BinaryIO) -> None:
+    """Writes an object to an empty file. `name` identifies it in the error message."""
     try:
-        return pickle.dumps(value, protocol=4)
+        _write_with(pickle, value, file)
+    except OSError:
+        raise
     except Exception as error:
         # These libraries also handle lambdas and classes defined in a script.
         for library in ("cloudpickle", "dill"):
+            file.seek(0)
+            file.truncate()
             try:
-                data: bytes = __import__(library).dumps(value, protocol=4)
+                _write_with(__import__(library), value, file)
             except Exception:
                 continue
-            return data
+            return
         kind = type(value).__name__
         raise ValueError(f"`{name}` of type {kind} cannot be pickled: {error}") from None
 
 
-def load(value: Any) -> Any:
-    """Replaces references with their objects, also in the nested lists that maps produce.
+def _write_with(library: Any, value: object, file: BinaryIO) -> None:
+    buffers: list[memoryview] = []
 
-    Returns `value` itself if there is nothing to replace.
-    """
-    if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)):
-        items = [load(item) for item in value]
-        return value if all(new is old for new, old in zip(items, value)) else items
-    if not is_reference(value):
-        return value
-    root = directory()
-    path = os.path.normpath(os.path.join(root, value.partition(" in ")[2]))
-    # The reference is untrusted, and unpickling can run arbitrary code.
-    if not path.startswith(root + os.sep) or not os.path.isfile(path):
-        return value
-    with open(path, "rb") as file:
-        return pickle.load(file)
+    def is_in_band(buffer: pickle.PickleBuffer) -> bool:
+        view = buffer.raw()
+        if view.nbytes < _OUT_OF_BAND_BYTES_MIN:
+            return True
+        buffers.append(view)
+        return False
 
-
-def has_reference(value: object) -> bool:
-    """Whether a value is a reference or a nested list that contains one."""
-    return any(map(has_reference, value)) if isinstance(value, list) else is_reference(value)
+    library.dump(value, file, protocol=5, buffer_callback=is_in_band)
+    parts = [_PART.pack(0, file.tell())]
+    for view in buffers:
+        file.write(bytes(-file.tell() % _ALIGNMENT))
+        parts.append(_PART.pack(file.tell(), view.nbytes))
+        file.write(view)
+    file.write(b"".join(parts) + _COUNT.pack(len(parts)))
 
 
-def is_reference(value: object) -> bool:
-    return isinstance(value, str) and value.startswith(_REFERENCE_PREFIX)
+def read(file: BinaryIO) -> Any:
+    """Loads an object. Its buffers are copy-on-write, so changing them leaves the file intact."""
+    size = os.fstat(file.fileno()).st_size
+    if size < _MAPPED_BYTES_MIN:
+        view = memoryview(bytearray(os.pread(file.fileno(), size, 0)))
+    else:
+        import mmap
+
+        view = memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY))
+    end = size - _COUNT.size
+    (count,) = _COUNT.unpack(view[end:])
+    parts = _PART.iter_unpack(view[end - count * _PART.size : end])
+    stream, *buffers = (view[offset : offset + length] for offset, length in parts)
+    return pickle.loads(stream, buffers=buffers)

@@ -37,6 +37,13 @@ class Inputs:
         """The value with each number as its source text: "1.10", not 1.1."""
         return self._read(self._source(name), numbers_as_text=True)[name]
 
+    def is_map_list(self, name: str) -> bool:
+        return self._source(name) == "DAGMAR_LISTS"
+
+    def mentions(self, name: str, text: str) -> bool:
+        """False if the value cannot contain `text`. This is much faster than a search in it."""
+        return self.has(name) and text in self._texts[self._source(name)]
+
     def clear(self) -> None:
         self._texts.clear()
         self._parsed.clear()

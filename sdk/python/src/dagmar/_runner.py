@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any
 
-from dagmar import _coercion, _locations, _metrics, _objects, _outputs, _parameters, _preload
+from dagmar import _coercion, _data, _locations, _metrics, _outputs, _parameters, _preload
 from dagmar._parameters import ENVIRONMENT, INPUTS
 from dagmar._preload import PACKAGE_DIR
 
@@ -20,8 +20,10 @@ _SEARCH_PATH_VARIABLE = _locations.SEARCH_PATH_VARIABLE.encode()
 #: The files that call user code. Tracebacks start below their last frame.
 _CALLERS = (__file__, os.path.join(PACKAGE_DIR, "_forkserver", "precompiled.py"))
 
+_SCALAR_TYPES = (type(None), bool, int, float, str)
+
 #: Result types that are known to be neither awaitables nor generators.
-_PLAIN_TYPES = (type(None), bool, int, float, str, list, dict, tuple)
+_PLAIN_TYPES = (*_SCALAR_TYPES, list, dict, tuple)
 
 #: The code flag of a function with `**kwargs`.
 _CO_VARKEYWORDS = 0x08
@@ -83,7 +85,7 @@ def main() -> None:
             _metrics.track_environment()
             if texts := _parameters.set_in_environment():
                 _outputs.append([_outputs.record("variable", *item) for item in texts.items()])
-    except StepError as error:
+    except (StepError, _data.FetchError) as error:
         sys.stdout.flush()
         print(f"dagmar: {error}", file=sys.stderr)
         sys.exit(1)
@@ -105,18 +107,17 @@ def _run_function(target: str, arguments: list[str]) -> None:
 
 def _run_reducer(target: str, arguments: list[str]) -> None:
     function, takes_list = _resolve_reducer(target)
-    results = []
+    results: list[tuple[str, str, Any]] = []
     for name, _ in _parse_returns(arguments):
-        stored = INPUTS.get(name) if INPUTS.has(name) else []
-        values, result = _objects.load(stored), None
+        # After the first call, the step can no longer go to another worker.
+        values = _data.load(name, is_argument=not results) if INPUTS.has(name) else []
+        result = None
         if values:
             result = function(values) if takes_list else function(*values)
-        is_scalar = isinstance(result, (type(None), bool, int, float, str))
-        results.append((name, result, values is not stored and not is_scalar))
-    for name, result, is_object in results:
-        value = _store(name, "object" if is_object else "json", result, target)
-        records = [_objects.put_record(value)] if is_object else []
-        _outputs.append([*records, _record("return", name, value, target)])
+        kinds, is_scalar = _data.kinds_in(name), isinstance(result, _SCALAR_TYPES)
+        results.append((name, "object" if "object" in kinds and not is_scalar else "json", result))
+    for name, kind, result in results:
+        _outputs.append([_record("return", name, _store(name, kind, result, target), target)])
 
 
 def _run_notebook(path: str, arguments: list[str]) -> None:
@@ -306,9 +307,9 @@ def _bind(function: Any, target: str) -> tuple[list[Any], dict[str, Any]]:
             kwargs[name] = value
     if remainder is not None:
         bound = {name for name, _, _ in declared}
-        for name, value in INPUTS.all().items():
+        for name in _data.names():
             if name not in bound:
-                remainder[name] = _objects.load(value)
+                remainder[name] = _data.load(name, is_argument=True)
     return args, kwargs
 
 
@@ -349,9 +350,9 @@ def _signature(function: Any) -> tuple[list[tuple[str, bool, Any]], bool, dict[s
 
 def _argument(name: str, hint: Any, target: str) -> Any:
     stored = INPUTS.get(name)
-    value = _objects.load(stored)
+    value = _data.load(name, is_argument=True)
     # An object is passed as its step returned it, whatever the annotation says.
-    if value is not stored or hint is Any:
+    if hint is Any or (value is not stored and "object" in _data.kinds_in(name)):
         return value
     if _outputs.is_model(hint) and not isinstance(value, dict):
         # Magnus assigns a plain value to the model's field of the same name.
@@ -480,17 +481,29 @@ def _undeclared_records(value: Any, target: str) -> list[str]:
 
 
 def _store(name: str, kind: str, value: Any, target: str) -> Any:
-    """Saves an object or tracks a metric. Returns the value of the parameter."""
+    """Saves an object, resolves a path or tracks a metric. Returns the value of the parameter."""
     try:
         if kind == "object":
-            value = _objects.save(name, value)
-            _objects.remove_inputs(name)
+            value = _data.save_object(name, value)
+        elif kind == "path":
+            value = _absolute_paths(name, value)
         elif kind == "metric":
             value = _outputs.to_json(name, value, is_metric=True)
             _metrics.track(0, {name: value})
     except ValueError as error:
         raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
     return value
+
+
+def _absolute_paths(name: str, value: Any) -> Any:
+    """The function may have changed the working directory."""
+    if isinstance(value, (list, tuple)):
+        return [_absolute_paths(name, item) for item in value]
+    if isinstance(value, (str, os.PathLike)):
+        return os.path.abspath(value) if value else value
+    if value is None:
+        return value
+    raise ValueError(f"`{name}` must be a path, but its type is {type(value).__name__}")
 
 
 def _record(kind: str, name: str, value: object, target: str) -> str:

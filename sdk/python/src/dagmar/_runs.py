@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
-import pickle
 import re
+import shutil
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from dagmar import _cli, _locations, _objects
+from dagmar import _cli, _data, _locations, _objects
 from dagmar._errors import Error, PipelineError
 from dagmar._steps import check_options
 
@@ -114,18 +116,16 @@ class Run:
     @property
     def files(self) -> Mapping[str, Path]:
         """The path of each artifact by name. Artifacts on a cluster are downloaded on first use."""
-        hashes = {
-            name: digest
-            for name, digest in self._artifact_hashes().items()
-            if not name.startswith(_objects.CATALOG_PREFIX)
-        }
-        return _Artifacts(self, hashes)
+        return _Artifacts(self, self._artifact_hashes())
 
     def __getitem__(self, name: str) -> Any:
-        """The final value of a parameter. Pickled objects are loaded."""
-        value, hashes = self._expand(self.log["parameters"][name]), self._artifact_hashes()
-        pickles = {ref: hashes[file] for ref, file in _object_references(value) if file in hashes}
-        return _load_objects(value, dict(zip(pickles, self._download(list(pickles.values())))))
+        """The final value of a parameter. Objects are loaded, and files and directories are paths.
+
+        These paths are temporary copies, which last until the program ends.
+        """
+        value = self._expand(self.log["parameters"][name])
+        self._download([data["sha256"] for data in _data.references(value) if _is_blob(data)])
+        return _data.replace_references(value, lambda data: self._load(data, name, data is value))
 
     def output(self, step: str = "") -> str:
         """Returns the log of one step, or of all steps."""
@@ -159,6 +159,26 @@ class Run:
 
     def __repr__(self) -> str:
         return f"<Run {self.id!r}{' ' + self.status if self._log else ''}>"
+
+    def _load(self, reference: dict[str, Any], parameter: str, is_whole_value: bool) -> Any:
+        if reference["dagmar_data"] == "object":
+            # Steps import this program under its file name, so pickles name its classes that way.
+            sys.modules.setdefault(Path(_locations.main_script()).stem, sys.modules["__main__"])
+            with self._download([reference["sha256"]])[0].open("rb") as file:
+                return _objects.read(file)
+        if not _is_blob(reference) and not is_whole_value:
+            return reference
+        directory = tempfile.mkdtemp(prefix="dagmar-")
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        name = reference["name"]
+        path = Path(
+            directory, Path(name if isinstance(name, str) else os.fsdecode(bytes(name))).name
+        )
+        if _is_blob(reference):
+            shutil.copyfile(self._download([reference["sha256"]])[0], path)
+        else:
+            self._query("catalog", "get", self.id, parameter, "--to", directory)
+        return path
 
     def _artifact_hashes(self) -> dict[str, str]:
         return {
@@ -234,23 +254,9 @@ class _Artifacts(Mapping[str, Path]):
         return f"<files {list(self)}>"
 
 
-def _object_references(value: Any) -> Iterator[tuple[str, str]]:
-    """The object references in a value, each with the catalog name of its pickle."""
-    if isinstance(value, list):
-        for item in value:
-            yield from _object_references(item)
-    elif _objects.is_reference(value):
-        yield value, _objects.catalog_name(value)
-
-
-def _load_objects(value: Any, pickles: dict[str, Path]) -> Any:
-    if isinstance(value, list):
-        return [_load_objects(item, pickles) for item in value]
-    if not isinstance(value, str) or value not in pickles:
-        return value
-    # Steps import this program under its file name, so pickles refer to its classes that way.
-    sys.modules.setdefault(Path(_locations.main_script()).stem, sys.modules["__main__"])
-    return pickle.loads(pickles[value].read_bytes())
+def _is_blob(reference: dict[str, Any]) -> bool:
+    """Whether the data is one file of the catalog, named by its hash."""
+    return {"tree", "pack", "bucket", "stored"}.isdisjoint(reference)
 
 
 def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The step API. It communicates with the worker through files and environment variables."""
+"""The step API. It talks to the worker through files, environment variables and a socket."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
-from dagmar import _catalog, _coercion, _metrics, _objects, _outputs, _parameters
+from dagmar import _catalog, _coercion, _data, _metrics, _outputs, _parameters
 from dagmar._parameters import INPUTS
 
 #: The environment variables that the current interactive session has set.
@@ -28,18 +28,19 @@ def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
     """
     assigned = _parameters.assigned()
     if key is None:
-        values = {name: _objects.load(value) for name, value in INPUTS.all().items()}
-        values.update(assigned)
+        values = {name: _data.load(name) for name in _data.names() if name not in assigned}
+        values.update({name: _data.load_assigned(value) for name, value in assigned.items()})
         return values if cast_as is None else _coercion.coerce(values, cast_as)
     if key in assigned:
-        stored, literal = assigned[key], None
+        value, literal = _data.load_assigned(assigned[key]), None
+        is_object = value is not assigned[key]
     elif INPUTS.has(key):
-        stored, literal = INPUTS.get(key), lambda: INPUTS.literal(key)
+        value, literal = _data.load(key), lambda: INPUTS.literal(key)
+        is_object = "object" in _data.kinds_in(key)
     else:
         available = ", ".join(sorted({*INPUTS.all(), *assigned})[:20]) or "none"
         raise NotFound(f"parameter {key!r} not found; available parameters: {available}")
-    value = _objects.load(stored)
-    if cast_as is None or value is not stored:
+    if cast_as is None or is_object:
         return value
     try:
         return _coercion.coerce(value, cast_as, literal)
@@ -69,36 +70,25 @@ def put_in_catalog(filepath: str) -> None:
 
 
 def get_from_catalog(name: str, destination_folder: str = "") -> Any:
-    """Returns the path of an artifact that this step declares with `catalog: {get: [name]}`.
+    """Fetches an artifact of an earlier step into the working directory, and returns its path.
 
     For a pattern such as `data/*.csv` it returns a list of paths. With `destination_folder`, the
-    files are copied there first. Code written for Magnus can also get undeclared files.
+    files are copied there instead.
     """
     paths = _catalog.get(name, destination_folder)
     if not paths:
-        raise NotFound(
-            f"artifact {name!r} not found; an earlier step must put it in the catalog, and this"
-            f" step must declare it: `catalog: {{get: [{name!r}]}}`"
-        )
+        raise NotFound(f"artifact {name!r} not found; an earlier step must put it in the catalog")
     return paths if _catalog.is_pattern(name) else _catalog.destination(name, destination_folder)
 
 
 def put_object(data: Any, name: str) -> None:
     """Stores any picklable object under a name for later steps."""
-    reference = _objects.save(name, data)
-    _outputs.append([_objects.put_record(reference)])
-    set_parameter(**{name: reference})
+    set_parameter(**{name: _data.save_object(name, data)})
 
 
 def get_object(name: str) -> Any:
     """Returns an object that this step or an earlier one stored."""
-    value = get_parameter(name)
-    if INPUTS.has(name) and value is INPUTS.get(name) and _objects.has_reference(value):
-        raise NotFound(
-            f"the object {name!r} is not available: only functions and notebooks receive objects"
-            " from earlier steps; run this code with `command_type: python`, or pass a file instead"
-        )
-    return value
+    return get_parameter(name)
 
 
 def start_interactive_session(
@@ -127,8 +117,9 @@ def start_interactive_session(
         DAGMAR_TAG=tag,
         DAGMAR_PARAMETERS=file.name,
         DAGMAR_OUTPUT=os.path.join(directory, "output"),
-        DAGMAR_OBJECTS=os.path.join(directory, "objects"),
+        DAGMAR_SCRATCH=os.path.join(directory, "scratch"),
     )
+    os.mkdir(_SESSION["DAGMAR_SCRATCH"])
     os.environ.update(_SESSION)
     _parameters.reset()
 

@@ -145,6 +145,16 @@ def pickled(name: str) -> Mapping[str, str]:
     return {"name": name, "kind": "object"}
 
 
+def file(name: str) -> Mapping[str, str]:
+    """Declares a return value that is the path of a file. Later steps get a read-only copy."""
+    return {"name": name, "type": "file"}
+
+
+def directory(name: str) -> Mapping[str, str]:
+    """Declares a return value that is the path of a directory. Later steps get a read-only copy."""
+    return {"name": name, "type": "dir"}
+
+
 class _Edge:
     """The descriptor for `needs` and `next`. It keeps `_referrers` of the targets up to date."""
 

@@ -167,7 +167,9 @@ pub(in crate::executor) fn restore_running(
     RunningTrial {
         key: ScopeKey::default(),
         output,
-        parameters: start.filter(|_| collects_exports).map(|start| given_parameters(start, attempt.as_deref())),
+        parameters: start
+            .filter(|_| collects_exports)
+            .map(|start| given_parameters(start, attempt.as_deref())),
         masks,
         returns: start.map(|start| start.task.returns.clone()).unwrap_or_default(),
         kinds: start.map(|start| start.kinds.clone()).unwrap_or_default(),
@@ -178,8 +180,9 @@ pub(in crate::executor) fn restore_running(
         task_and_dir: start
             .map(|start| (start.task.clone(), task_directory(&start.task, base)))
             .unwrap_or_default(),
-        publishes: start
-            .is_some_and(|start| !start.task.catalog.put.is_empty() || returns_data(&start.task) || workspace.is_some()),
+        publishes: start.is_some_and(|start| {
+            !start.task.catalog.put.is_empty() || returns_data(&start.task) || workspace.is_some()
+        }),
         workspace,
         attempt,
     }

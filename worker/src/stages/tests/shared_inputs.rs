@@ -15,9 +15,8 @@ fn directory(fixture: &Fixture, files: usize) -> DataRef {
     for index in 0..files {
         fs::write(root.join(format!("raw/{index}")), TEXT).unwrap();
     }
-    let matches = dagmar_storage::tree::Walk::new(&root.join("raw")).map(|found| {
-        found.map(|(path, found)| Match { path: Path::new("raw").join(path), found })
-    });
+    let matches = dagmar_storage::tree::Walk::new(&root.join("raw"))
+        .map(|found| found.map(|(path, found)| Match { path: Path::new("raw").join(path), found }));
     let mut writer = OutputWriter::new(fixture.stages.workspaces.store().unwrap());
     let stored = writer.put_tree(Path::new("raw"), matches, &PutSource::live(root), false).unwrap();
     writer.commit().unwrap();

@@ -890,7 +890,8 @@ pub const RETURN: Keys = Keys {
         key(
             "type",
             Text,
-            "The type of the value, with the same names as for a parameter. Not allowed with \
+            "The type of the value, with the same names as for a parameter. With `file` or `dir` \
+             the step returns a path, and later steps get a read-only copy. Not allowed with \
              `kind: object`.",
         )
         .default("`any`"),

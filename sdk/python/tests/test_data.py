@@ -1,0 +1,67 @@
+"""The format of objects, and the client of the worker's data socket."""
+
+import json
+import socket
+import threading
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+from dagmar import _data, _objects, _parameters
+
+
+@pytest.mark.parametrize("length", [1, 1000, 500_000])
+def test_arrays_are_writable_and_leave_their_file_intact(tmp_path: Path, length: int) -> None:
+    path, array = tmp_path / "object", numpy.arange(length)
+    with path.open("wb") as file:
+        _objects.write("x", {"a": array, "b": array[::2], "c": array + 1}, file)
+    for _ in range(2):
+        with path.open("rb") as stored:
+            loaded = _objects.read(stored)
+        assert [int(item[-1]) for item in loaded.values()] == [length - 1, array[::2][-1], length]
+        loaded["a"][-1] = -1
+    if length == 500_000:
+        assert loaded["c"].ctypes.data % 64 == 0
+
+
+def test_request_is_repeated_if_the_worker_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / ("long" * 40)
+    directory.mkdir()
+    monkeypatch.chdir(directory)
+    pickled = {"dagmar_data": "object", "type": "set", "sha256": "1"}
+    file = {"dagmar_data": "file", "name": "a.txt", "sha256": "2"}
+    Path("parameters").write_text(json.dumps({"x": [pickled, file, pickled], "y": [1]}))
+    with open("object", "wb") as blob:
+        _objects.write("x", {1}, blob)
+    monkeypatch.setenv("DAGMAR_PARAMETERS", str(directory / "parameters"))
+    monkeypatch.setenv("DAGMAR_DATA_SOCKET", str(directory / "socket"))
+    object_reply: dict[str, Any] = {"reference": pickled}
+    replies = [object_reply, {"reference": file, "path": list(b"/in/a.txt")}, object_reply]
+
+    def serve(listener: socket.socket) -> None:
+        for messages in (replies[:1], [*replies, {"end": True}]):
+            with listener.accept()[0] as connection:
+                connection.recv(1000)
+                for message in messages:
+                    text = json.dumps(message).encode()
+                    with open("object", "rb") as attached:
+                        fds = [attached.fileno()] if message is object_reply else []
+                        socket.send_fds(connection, [len(text).to_bytes(4, "big") + text], fds)
+                    connection.recv(1)
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("socket")
+        listener.listen()
+        threading.Thread(target=serve, args=[listener], daemon=True).start()
+        _parameters.reset()
+        try:
+            assert _data.load("y") == [1]
+            first, path, second = _data.load("x")
+        finally:
+            _parameters.reset()
+    assert (first, path, second) == ({1}, Path("/in/a.txt"), {1})
+    assert first is not second
