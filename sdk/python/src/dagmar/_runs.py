@@ -121,7 +121,8 @@ class Run:
     def __getitem__(self, name: str) -> Any:
         """The final value of a parameter. Objects are loaded, and files and directories are paths.
 
-        These paths are temporary copies, which last until the program ends.
+        These paths are temporary copies, which last until the program ends. In a list, a directory
+        stays a reference.
         """
         value = self._expand(self.log["parameters"][name])
         self._download([data["sha256"] for data in _data.references(value) if _is_blob(data)])
