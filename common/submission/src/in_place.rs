@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dagmar_common::artifact::{PathPattern, is_literal, is_object};
+use dagmar_common::artifact::{PathPattern, is_literal};
 use dagmar_common::graph::{Composite, CompositeMode, Graph, NodeKind, Task};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::template::Template;
@@ -75,7 +75,7 @@ fn written_files(
             let task = graph.task(task);
             let catalog = &task.catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.on_demand);
+            let inputs = catalog.get.iter().filter(|_| has_several);
             let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
             written.filter_map(|name| constant_name(task, name, constants)).collect()
         }
@@ -98,7 +98,7 @@ fn written_files(
 /// The name, if it is that of the same file in every frame.
 fn constant_name(task: &Task, name: &str, constants: &BTreeSet<&str>) -> Option<String> {
     let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
-    let is_one_file = is_literal(&Template(name).filled_with("x")) && !is_object(name);
+    let is_one_file = is_literal(&Template(name).filled_with("x"));
     let mut placeholders = Template(name).placeholders();
     (is_one_file && placeholders.all(|it| is_constant(it.name()))).then(|| name.to_owned())
 }

@@ -44,7 +44,7 @@ impl StartEncoder {
             let trial = v1::StartTrial {
                 fence: start.fence.0,
                 task,
-                scope: Some(v1::Scope { values: values(&start.scope.overlay), base }),
+                scope: Some(scope_to_wire(&start.scope.overlay, base)),
                 run_number: run.0,
                 run_id: run_id.as_str().to_owned(),
                 origin_micros: start.name.origin.0,
@@ -88,7 +88,7 @@ impl StartEncoder {
         }
         let base = scope.base.as_ref().map(|base| self.scope(base, entries));
         let slot = self.scopes.allocate(scope);
-        let scope = v1::Scope { values: values(&scope.overlay), base };
+        let scope = scope_to_wire(&scope.overlay, base);
         let definition = v1::ScopeDefinition { slot, scope: Some(scope) };
         entries.push(entry(v1::start_entry::Entry::Scope(definition)));
         slot
@@ -144,12 +144,13 @@ fn entry(entry: v1::start_entry::Entry) -> v1::StartEntry {
     v1::StartEntry { entry: Some(entry) }
 }
 
-fn values(view: &ValueView) -> Vec<v1::NamedValue> {
-    let mut values = Vec::new();
-    view.for_each(&mut |name, _, value| {
+fn scope_to_wire(view: &ValueView, base: Option<u32>) -> v1::Scope {
+    let (mut values, mut ranks) = (Vec::new(), Vec::new());
+    view.for_each(&mut |name, rank, value| {
         values.push(named_value(name, value));
+        ranks.push(rank);
     });
-    values
+    v1::Scope { values, ranks, base }
 }
 
 /// The worker's end: what this stream has defined, by slot.
@@ -239,10 +240,13 @@ impl StartDecoder {
             None => None,
         };
         let mut overlay = ValueView::default();
-        for value in message.values {
+        if message.ranks.len() != message.values.len() {
+            return Err(MalformedMessage("ranks"));
+        }
+        for (value, rank) in message.values.into_iter().zip(message.ranks) {
             overlay = overlay.with(
                 &output_key(value.kind, &value.name)?,
-                0,
+                rank,
                 parse_canonical_json(&value.json)?,
             );
         }

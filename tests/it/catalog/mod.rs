@@ -3,4 +3,5 @@
 pub mod artifacts;
 pub mod directories;
 pub mod lost_blobs;
+pub mod returned_data;
 pub mod stores;
