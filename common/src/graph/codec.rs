@@ -250,13 +250,13 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
 }
 
 fn catalog_to_wire(catalog: &Catalog) -> wire::Catalog {
-    let Catalog { get, put, is_optional, is_hash_only } = catalog.clone();
-    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only }
+    let Catalog { get, requested, put, is_optional, is_hash_only } = catalog.clone();
+    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, requested }
 }
 
 fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
-    let wire::Catalog { get, put, optional, hash_only } = catalog;
-    let catalog = Catalog { get, put, is_optional: optional, is_hash_only: hash_only };
+    let wire::Catalog { get, put, optional, hash_only, requested } = catalog;
+    let catalog = Catalog { get, requested, put, is_optional: optional, is_hash_only: hash_only };
     if catalog.is_empty() { Err(malformed("a task has an empty catalog")) } else { Ok(catalog) }
 }
 

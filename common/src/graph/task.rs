@@ -254,6 +254,9 @@ impl PythonEnvironment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,
+    /// Files that the task's code appears to fetch at run time. They only decide which steps take
+    /// turns in a shared directory.
+    pub requested: Vec<String>,
     pub put: Vec<String>,
     /// A pattern without matches is not an error.
     pub is_optional: bool,
@@ -263,7 +266,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn is_empty(&self) -> bool {
-        self.input_patterns().next().is_none() && self.put.is_empty()
+        self.get.is_empty() && self.requested.is_empty() && self.put.is_empty()
     }
 
     /// The patterns of the files that the task declares as inputs.

@@ -75,7 +75,7 @@ fn written_files(
             let task = graph.task(task);
             let catalog = &task.catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let inputs = catalog.get.iter().filter(|_| has_several);
+            let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.requested);
             let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
             written.filter_map(|name| constant_name(task, name, constants)).collect()
         }

@@ -69,7 +69,7 @@ def test_map_items_that_get_the_same_directory_run_sequentially(project: Project
             branch:
               steps:
                 put: {command_type: python, command: directories.put, next: get}
-                get: {command_type: python, command: directories.get, catalog: {get: [d]}}
+                get: {command_type: python, command: directories.get}
     """)
     assert "run one at a time" in result.stderr
 

@@ -16,10 +16,12 @@ use dagmar_common::ids::Fence;
 use dagmar_common::large_value;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::template::Template;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
+use serde_json::json;
 use tracing::warn;
 
 use super::data_socket::DataSocket;
@@ -36,6 +38,10 @@ pub const OBJECTS_SUBDIR: &str = ".dagmar/objects";
 /// In a scratch directory: hard links to the files that the step's code has put, since the code may
 /// delete the originals.
 pub const PUT_LINKS_SUBDIR: &str = ".dagmar/put";
+
+/// In a scratch directory: the paths of all data of a step that may run on another host, from which
+/// the worker's socket is out of reach. A JSON list of replies like those of the socket.
+const PROVIDED_FILE: &str = ".dagmar/provided.json";
 
 const SCRATCH_MODE: u32 = 0o700;
 const FREE_PREFIX: &str = "free-";
@@ -149,6 +155,9 @@ impl AttemptTable {
     }
 
     fn create_scratch(&self, scratch: &Path) -> io::Result<()> {
+        if scratch.exists() {
+            return Ok(());
+        }
         let free = lock(&self.free).pop();
         if free.is_some_and(|free| fs::rename(free, scratch).is_ok()) {
             return Ok(());
@@ -233,8 +242,34 @@ impl Workspaces {
                 self.provide_input(&attempt, &reference)?;
             }
         }
+        if start.task.environment.executor.is_some() {
+            self.provide_without_socket(&attempt, &values)?;
+        }
         self.substitute(&attempt, values);
         Ok(())
+    }
+
+    /// Copies a trial's objects to its scratch directory, and lists them with its other inputs.
+    fn provide_without_socket(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
+        let scratch = self.attempts.scratch_dir(attempt.start.fence);
+        let to_error = |error| Error::storage("write to", &scratch, &error);
+        let objects = scratch.join(OBJECTS_SUBDIR);
+        self.attempts.create_scratch(&scratch).map_err(to_error)?;
+        run_as::impersonate(|| fs::create_dir_all(&objects)).map_err(to_error)?;
+        let mut provided = Vec::new();
+        for reference in values.values().flat_map(data::references_in) {
+            let path = self.inputs.path_of(&reference);
+            let path = path.unwrap_or_else(|| objects.join(reference.hash().to_string()));
+            if let DataRef::Object { blob, .. } = reference {
+                let mut blob = self.open_blob(blob)?;
+                let copy = run_as::impersonate(|| fs::File::create(&path));
+                copy.and_then(|mut copy| io::copy(&mut blob, &mut copy)).map_err(to_error)?;
+            }
+            let reference = reference.to_value().to_json();
+            provided.push(json!({ "reference": reference, "path": path.as_os_str().as_bytes() }));
+        }
+        let write = || fs::write(scratch.join(PROVIDED_FILE), json!(provided).to_string());
+        run_as::impersonate(write).map_err(to_error)
     }
 
     /// Returns the path of a file or directory, which stays there until the attempt ends. Returns
@@ -264,9 +299,10 @@ impl Workspaces {
 }
 
 /// Whether a task finds paths in its parameters. A function finds the references, and asks for
-/// those that it needs.
+/// those that it needs, unless its `env` has placeholders, which may stand for paths.
 pub fn gets_paths(task: &Task) -> bool {
     !matches!(task.function, Function::Process(TaskCommand::Python(_)))
+        || task.environment.env.iter().any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
@@ -274,14 +310,16 @@ pub fn gets_paths(task: &Task) -> bool {
 pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     let mut has_data = false;
     if gets_paths(&start.task) || !executor::for_task(&start.task).is_direct() {
-        parameters::for_each_given(start, &mut |_, value| has_data |= may_hold_data(value));
+        parameters::for_each_given(start, &mut |_, value| has_data |= may_hold_data(start, value));
     }
     has_data
 }
 
-fn may_hold_data(value: &Value) -> bool {
+/// Objects count only for a plugin's step; any other asks for them.
+fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
+    let has_plugin = start.task.environment.executor.is_some();
     value.raw_json().starts_with(['{', '['])
-        && (data::references_in(value).any(|it| it.name().is_some())
+        && (data::references_in(value).any(|it| it.name().is_some() || has_plugin)
             || !large_value::references_in(value).is_empty())
 }
 
@@ -291,6 +329,6 @@ fn given(start: &StartTrial) -> Parameters {
     parameters::for_each_given(start, &mut |name, value| {
         values.insert(name.clone(), value.clone());
     });
-    values.retain(|_, value| may_hold_data(value));
+    values.retain(|_, value| may_hold_data(start, value));
     values
 }

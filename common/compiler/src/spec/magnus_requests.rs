@@ -1,11 +1,13 @@
-//! Detection of the secrets that Magnus code requests at run time.
+//! Detection of the secrets and files that Magnus code requests at run time.
 //!
-//! In Magnus, steps do not declare secrets. So the names that appear in the code count as
-//! declared. They are all optional, because the code may never request them.
+//! In Magnus, steps do not declare secrets and can get any file of the run. So the names of
+//! secrets that appear in the code count as declared, but optional. Files are fetched on demand;
+//! their names show which steps would collide in a shared directory.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{
     Function, PYTHON_PATH_VARIABLE, PythonFunction, SecretSource, TaskCommand, is_env_name,
 };
@@ -23,10 +25,11 @@ const MODULES_MAX: usize = 1_000;
 const LOGIN_VARIABLES: [&str; 9] =
     ["HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER"];
 
-/// Names of secrets.
+/// Names of secrets, and patterns of files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImplicitRequests {
     pub secrets: BTreeSet<String>,
+    pub files: BTreeSet<String>,
 }
 
 /// Reads the code of a function or a notebook, and the modules of the project that it imports.
@@ -104,6 +107,13 @@ impl ImplicitRequests {
                 }
             }
         }
+        let patterns = calls(text, "get_from_catalog", "name");
+        let patterns = patterns.into_iter().map(|pattern| pattern.unwrap_or("**"));
+        self.files.extend(
+            patterns
+                .filter(|candidate| PathPattern::validate(candidate).is_ok())
+                .map(str::to_owned),
+        );
     }
 }
 
@@ -189,20 +199,35 @@ mod tests {
     use crate::source::Source;
 
     #[track_caller]
-    fn check(text: &str, secrets: &[&str]) {
+    fn check(text: &str, secrets: &[&str], files: &[&str]) {
         let mut requests = ImplicitRequests::default();
         requests.add(text, &SecretSource::default());
-        assert_eq!(Vec::from_iter(requests.secrets), secrets);
+        let texts = |found: &BTreeSet<String>| found.iter().cloned().collect::<Vec<_>>();
+        assert_eq!(
+            (texts(&requests.secrets), texts(&requests.files)),
+            (owned(secrets), owned(files))
+        );
+    }
+
+    fn owned(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
     #[test]
     fn string_literals_in_calls_count_as_requests() {
-        check("x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )", &["A", "B"]);
-        check("from magnus import get_secret, get_from_catalog\nprint('A')", &[]);
-        check("forget_secret('A')", &[]);
-        // A computed name can be any literal.
-        check("from magnus import get_secret as get\nget('A')", &["A"]);
-        check("for name in ['A', 'B C', 'HOME']: get_secret(name)", &["A"]);
+        check("x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )", &["A", "B"], &[]);
+        check(
+            "get_from_catalog('**/*'); get_from_catalog(name=\"a.csv\", x)",
+            &[],
+            &["**/*", "a.csv"],
+        );
+        check("from magnus import get_secret, get_from_catalog\nprint('A')", &[], &[]);
+        check("forget_secret('A')", &[], &[]);
+        // A computed name or pattern can be anything.
+        check("get_from_catalog(f'{x}.csv')", &[], &["**"]);
+        check("get_from_catalog('a' + x)", &[], &["**"]);
+        check("from magnus import get_from_catalog as get", &[], &["**"]);
+        check("for name in ['A', 'B C', 'HOME']: get_secret(name)", &["A"], &[]);
     }
 
     #[test]

@@ -208,6 +208,7 @@ fn read_task<'t>(
         return StepKind::Invalid;
     };
     let requests = magnus_requests::read(&function, &settings, report);
+    catalog.requested = requests.files.iter().map(|name| Template::escape(name)).collect();
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
         catalog.put.push(Template::escape(&notebook.output_path));

@@ -70,7 +70,8 @@ def load(name: str, is_argument: bool = False) -> Any:
     if not kinds_in(name):
         return stored
     loaded: dict[str, list[Any]] = {}
-    for key, item in request("argument" if is_argument else "parameter", name, _receive):
+    subject = "argument" if is_argument else "parameter"
+    for key, item in _provided(stored) or request(subject, name, _receive):
         loaded.setdefault(key, []).append(item)
 
     def take(reference: dict[str, Any]) -> Any:
@@ -78,6 +79,26 @@ def load(name: str, is_argument: bool = False) -> Any:
         return items.pop() if items else reference
 
     return replace_references(stored, take)
+
+
+def _provided(value: Any) -> list[tuple[str, Any]]:
+    """Loads the data of a value, if the worker has provided it before the step started."""
+    try:
+        with open(private_directory("provided.json"), "rb") as listing:
+            replies = {_key(reply["reference"]): reply for reply in json.load(listing)}
+    except FileNotFoundError:
+        return []
+    loaded = []
+    for reference in references(value):
+        reply = replies.get(_key(reference))
+        if reply is None:
+            return []
+        if reference[_REFERENCE_KEY] == "object":
+            with open(path_in(reply), "rb") as file:
+                loaded.append(_receive(reply, file))
+        else:
+            loaded.append(_receive(reply, None))
+    return loaded
 
 
 def names() -> list[str]:
@@ -152,8 +173,8 @@ def request(subject: str, name: str, receive: _Receiver) -> list[Any]:
             if time.monotonic() > deadline:
                 raise FetchError(
                     f"cannot fetch `{name}`: cannot reach the worker: {error}. A step that an"
-                    " executor plugin starts on another host cannot fetch data on demand; pass"
-                    " files with `catalog` instead"
+                    " executor plugin starts on another host cannot fetch data on demand; list"
+                    " the files under `catalog.get` instead"
                 ) from None
             time.sleep(_RECONNECT_DELAY)
 
