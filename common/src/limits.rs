@@ -26,6 +26,15 @@ pub const CONDITION_BYTES_MAX: usize = 4 << 10;
 pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
 /// Loops that may run more often are rejected.
 pub const LOOP_ITERATIONS_MAX: u32 = 100_000;
+/// A map whose matrix has more combinations fails before any item runs.
+pub const MATRIX_COMBINATIONS_MAX: u64 = 1_000_000;
+/// The list of items that is computed from a directory, a matrix or `batch`; a file takes about 230
+/// bytes. A map with a longer list fails before any item runs.
+pub const MAP_ITEMS_BYTES_MAX: usize = 64 << 20;
+/// One batch, which travels in one message to a worker; a larger one fails its map likewise.
+pub const MAP_BATCH_BYTES_MAX: usize = 1 << 20;
+/// The list of a map's failed items ends with the entry that reaches this size.
+pub const FAILED_ITEMS_BYTES_MAX: usize = 1 << 20;
 /// Graphs with more edges in one section are rejected by the compiler and by verify.
 pub const SECTION_EDGES_MAX: usize = 16_000_000;
 /// More attempts at one task are rejected by the compiler.

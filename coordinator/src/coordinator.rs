@@ -7,7 +7,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use dagmar_common::large_value;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
@@ -15,6 +14,7 @@ use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
 use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 use dagmar_runs::RunHistory;
 use dagmar_runs::logs::LogReader;
+use dagmar_storage::BlobSource;
 
 use crate::background::archive_mirror::ArchiveMirror;
 use crate::background::archiver::Archiver;
@@ -55,8 +55,8 @@ pub struct CoordinatorConfig {
     pub mirror: Option<Arc<ArchiveMirror>>,
     /// Delivers notifications and ended runs.
     pub run_sinks: RunSinks,
-    /// Reads the texts of large values.
-    pub read_large: large_value::LargeValueReader,
+    /// The catalog, for large values and the listings of directories.
+    pub blobs: Arc<dyn BlobSource + Send + Sync>,
 }
 
 /// Set when the driver has ended, to the failure if there was one.
@@ -148,7 +148,7 @@ fn drive<L: WorkerTransport>(
         history,
         mirror,
         run_sinks,
-        read_large,
+        blobs,
     } = config;
     let log = match initial_log {
         InitialLog::Open(log) => *log,
@@ -174,7 +174,7 @@ fn drive<L: WorkerTransport>(
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let evaluator = Evaluator::new(handle.clone(), read_large, run_sinks.clone());
+    let evaluator = Evaluator::new(handle.clone(), blobs, run_sinks.clone());
     let archiver =
         history.map(|history| Archiver::start(history, mirror, run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;

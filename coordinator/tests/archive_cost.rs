@@ -77,7 +77,7 @@ fn coordinator(data_dir: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator
         history: Some(RunHistory::at(data_dir)),
         mirror: None,
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        read_large: dagmar_common::large_value::no_catalog(),
+        blobs: std::sync::Arc::new(dagmar_storage::NoBlobs),
     };
     Ok(Coordinator::start(config, DriverHandle::new(), NoWorkers)?)
 }

@@ -159,19 +159,14 @@ impl EmbeddedCluster {
             let _ = waker.wake();
         };
         let blockers = Blockers::default();
-        let (stages, read_large_value) = match &settings.share {
-            None => {
-                let stages = stages_in_place(settings, state, blockers.clone(), wake.clone());
-                let read_large_value = stages.large_value_reader();
-                (stages, read_large_value)
-            }
+        let stages = match &settings.share {
+            None => stages_in_place(settings, state, blockers.clone(), wake.clone()),
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-                let remote = Box::new(store.clone());
-                let stages = Stages::isolated(&settings.directory, remote, None, wake.clone())?;
-                (stages, store.large_value_reader())
+                Stages::isolated(&settings.directory, Box::new(store.clone()), None, wake.clone())?
             }
         };
+        let blobs = stages.blob_source();
         let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
@@ -195,7 +190,7 @@ impl EmbeddedCluster {
             mirror: None,
             // Only for approvals: the owner process sends the notifications for the end of the run.
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
-            read_large: read_large_value,
+            blobs,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
-use dagmar_api::{Notices, RunAccess, RunService, StartedRun, new_request_id};
+use dagmar_api::{Notices, RunService, StartedRun, new_request_id};
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
@@ -44,7 +44,7 @@ pub struct StepShell {
 impl StepShell {
     /// With `is_in_place` the shell starts in the working tree, and gets no artifacts.
     pub fn prepare(
-        runs: &dyn RunAccess,
+        runs: &dyn RunService,
         run: &RunId,
         path: &str,
         attempt: Option<u32>,
@@ -55,7 +55,8 @@ impl StepShell {
         let record = run_log.record.clone();
         let mut inputs = StepInputs::recorded(run_log, path, attempt)?;
         let (values, snapshot) = (std::mem::take(&mut inputs.values), inputs.snapshot);
-        let mut step = SingleStep::extract(&pinned, Some(&format_step_path(path)), values, inputs)?;
+        let mut step =
+            SingleStep::extract(&pinned, Some(&format_step_path(path)), values, inputs, runs)?;
         step.make_interactive();
         let task = step.task();
         task.catalog.put.clear();

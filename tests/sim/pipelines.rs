@@ -101,7 +101,15 @@ fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Rando
     } else if depth < 2 && random.chance(1, 5) {
         write_line(text, indent, "type: map");
         let list = random.pick(&["xs", "ys", "none", "absent", "out1"]);
-        write_line(text, indent, &format!("iterate_on: {list}"));
+        if random.chance(1, 4) {
+            write_line(text, indent, &format!("matrix: {{a{depth}: ${list}, b{depth}: [1]}}"));
+        } else {
+            write_line(text, indent, &format!("iterate_on: {list}"));
+        }
+        if random.chance(1, 3) {
+            let option = random.pick(&["batch: 2", "allow_failures: 1", "allow_failures: all"]);
+            write_line(text, indent, option);
+        }
         write_line(text, indent, &format!("iterate_as: x{depth}"));
         if random.chance(1, 3) {
             write_line(text, indent, &format!("max_parallel: {}", 1 + random.below(2)));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, EdgeKind, Function, Graph, NodeKind, Resources, Section,
+    Composite, CompositeMode, EdgeKind, Function, Graph, MapItems, NodeKind, Resources, Section,
     SectionBuilder, Task, TaskCommand,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -113,11 +113,11 @@ fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     body.node("t", kind, true);
     let mode = CompositeMode::Map {
         body: SectionNo(1),
-        iterate_on: ITEMS.to_owned(),
-        iterate_as: "item".to_owned(),
+        items: MapItems::of(ITEMS, "item"),
         index_as: None,
         max_parallel: None,
         reducer: None,
+        allowance: None,
     };
     // Build a single string: freed memory would hide the growth that is measured later.
     let mut items = "[".to_owned();

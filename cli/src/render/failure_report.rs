@@ -1,13 +1,14 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
 use dagmar_common::step_path::format_step_path;
 
 use super::Screen;
-use super::map_items::Items;
+use super::map_items::{Items, is_below};
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
 
 /// Failed steps that are listed.
@@ -25,6 +26,10 @@ pub struct Failures {
     shown: Vec<FailedStep>,
     count: u64,
     first_composite: Option<FailedStep>,
+    /// The first map that has succeeded although items failed.
+    first_tolerant: Option<FailedStep>,
+    /// The path of the latest such map that is not inside another.
+    tolerant_path: Option<Arc<str>>,
     items: Items,
 }
 
@@ -33,6 +38,8 @@ struct FailedStep {
     /// The step's path with the text of its item.
     name: String,
     node: NodeRecord,
+    /// Inside a map whose `allow_failures` covers it.
+    is_allowed: bool,
 }
 
 impl Failures {
@@ -53,14 +60,23 @@ impl Failures {
     }
 
     fn push_node(&mut self, node: &NodeRecord, times: u64, expand: impl Fn() -> NodeRecord) {
-        if node.status != NodeStatus::Failed {
+        let is_tolerant =
+            node.status == NodeStatus::Succeeded && node.frame_count > 0 && !node.reason.is_empty();
+        if node.status != NodeStatus::Failed && !is_tolerant {
             return;
         }
+        let node = expand();
+        let is_allowed = self.tolerant_path.as_ref().is_some_and(|map| is_below(&node.path, map));
         let items = &self.items;
-        let failure = || {
-            let node = expand();
-            FailedStep { name: items.name(&node.path), node }
-        };
+        let failure =
+            || FailedStep { name: items.name(&node.path), node: node.clone(), is_allowed };
+        if is_tolerant {
+            self.first_tolerant.get_or_insert_with(failure);
+            if !is_allowed {
+                self.tolerant_path = Some(node.path);
+            }
+            return;
+        }
         // A composite fails because of its items; it is only named if no item has failed.
         if node.frame_count > 0 {
             self.first_composite.get_or_insert_with(failure);
@@ -108,6 +124,8 @@ impl Failures {
             self.count += u64::from(self.first_composite.is_some());
             self.shown.extend(self.first_composite.take());
         }
+        // What has failed the run comes first.
+        self.shown.sort_by_key(|failure| failure.is_allowed);
         let Some(first) = self.shown.first() else { return Vec::new() };
         let outputs: Vec<Vec<WrappedLine>> =
             self.shown.iter().map(|step| last_lines(&step.node, screen)).collect();
@@ -120,6 +138,7 @@ impl Failures {
         if more > 0 {
             lines.push(format!("  and {}", display::format_count(more, "more failed step")));
         }
+        lines.extend(self.first_tolerant.iter().map(|map| headline(map, screen.width)));
         lines.push(String::new());
         if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
             let step = shell_quote(&format!("{run}/{}", format_step_path(&first.node.path)));
@@ -158,7 +177,7 @@ fn step_of(path: &str) -> String {
 
 /// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
 /// middle, so that the item and the reason stay visible.
-fn headline(FailedStep { name, node }: &FailedStep, width: usize) -> String {
+fn headline(FailedStep { name, node, .. }: &FailedStep, width: usize) -> String {
     let line = |reason_text: &str, details: &str| {
         let available = width.saturating_sub(text::width(reason_text) + 5).max(NAME_WIDTH_MIN);
         truncate(&format!("  {}  {reason_text}{details}", truncate_middle(name, available)), width)
@@ -275,6 +294,17 @@ mod tests {
         assert!(lines[1].contains("data[0]") && lines[1].contains("exit 3"), "{lines:#?}");
         assert!(lines[5].starts_with("  publish  exit 3"), "{lines:#?}");
         assert_eq!(lines[6], "  and 5 more failed steps");
+    }
+
+    #[test]
+    fn allowed_failures_come_last_and_are_called_so() {
+        let reason = "1 of 3 items failed (allowed)".into();
+        let map = dagmar_fixtures::node("m", NodeStatus::Succeeded);
+        let failed = |path| dagmar_fixtures::node(path, NodeStatus::Failed);
+        let nodes = [NodeRecord { frame_count: 3, reason, ..map }, failed("m.1.a"), failed("z")];
+        let lines = rendered(&nodes.map(RunLogEntry::Node), Screen::plain());
+        assert!(lines[1].starts_with("  z  ") && lines[2].starts_with("  m[1].a  "), "{lines:#?}");
+        assert_eq!(lines[3], "  m  1 of 3 items failed (allowed)");
     }
 
     #[test]

@@ -199,8 +199,9 @@ fn condition_label(condition: &Condition) -> String {
 
 fn mode_label(composite: &Composite) -> String {
     match &composite.mode {
-        CompositeMode::Map { iterate_as, iterate_on, .. } => {
-            format!("each {iterate_as} of {iterate_on}")
+        CompositeMode::Map { items, allowance: None, .. } => items.to_string(),
+        CompositeMode::Map { items, allowance: Some(allowance), .. } => {
+            format!("{items}; {allowance} may fail")
         }
         CompositeMode::Parallel { .. } => "in parallel".to_owned(),
         CompositeMode::Conditional { parameter, .. } => format!("branch on {parameter}"),

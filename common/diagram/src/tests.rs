@@ -1,7 +1,7 @@
 //! Shapes do not overlap, edges avoid steps, and untrusted text is escaped.
 
 use dagmar_common::graph::{
-    Branch, Composite, CompositeMode, EdgeKind, NodeKind, Section, SectionBuilder,
+    Branch, Composite, CompositeMode, EdgeKind, MapItems, NodeKind, Section, SectionBuilder,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::{FrameRecord, NodeRecord, NodeStatus};
@@ -34,11 +34,11 @@ fn nested() -> Graph {
     let branches = vec![branch("a", 1), branch("b", 2)];
     let map = |body| CompositeMode::Map {
         body: SectionNo(body),
-        iterate_on: "items".to_owned(),
-        iterate_as: "item".to_owned(),
+        items: MapItems::of("items", "item"),
         index_as: None,
         max_parallel: None,
         reducer: None,
+        allowance: None,
     };
     let each = |composite| {
         let mut section = SectionBuilder::default();

@@ -5,6 +5,7 @@ use thiserror::Error;
 
 use super::condition::condition_to_wire;
 use super::invariants::VerifyError;
+use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 use super::{
     Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
     Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,
@@ -422,14 +423,26 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
 pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
     use wire::composite::Mode;
     let mode = match &composite.mode {
-        CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, reducer } => {
+        CompositeMode::Map { body, items, index_as, max_parallel, reducer, allowance } => {
+            let (iterate_on, matrix) = match &items.source {
+                ItemSource::Parameter(name) => (name.clone(), Vec::new()),
+                ItemSource::Matrix(dimensions) => {
+                    (String::new(), dimensions.iter().map(dimension_to_wire).collect())
+                }
+            };
             Mode::Map(wire::Map {
                 body: body.0,
-                iterate_on: iterate_on.clone(),
-                iterate_as: iterate_as.clone(),
+                iterate_on,
+                iterate_as: items.iterate_as.clone().unwrap_or_default(),
                 index_as: index_as.clone(),
                 max_parallel: *max_parallel,
                 reducer: reducer.map(|section| section.0),
+                glob: items.glob.clone(),
+                batch: items.batch,
+                matrix,
+                allowance: allowance.clone().map(|FailureAllowance { max, failures_as }| {
+                    wire::FailureAllowance { max, failures_as }
+                }),
             })
         }
         CompositeMode::Parallel { branches, max_parallel } => Mode::Parallel(wire::Parallel {
@@ -477,14 +490,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
 pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite, DecodeError> {
     use wire::composite::Mode;
     let mode = match message.mode {
-        Some(Mode::Map(map)) => CompositeMode::Map {
-            body: SectionNo(map.body),
-            iterate_on: map.iterate_on,
-            iterate_as: map.iterate_as,
-            index_as: map.index_as,
-            max_parallel: map.max_parallel,
-            reducer: map.reducer.map(SectionNo),
-        },
+        Some(Mode::Map(map)) => map_from_wire(map)?,
         Some(Mode::Parallel(parallel)) => CompositeMode::Parallel {
             branches: branches_from_wire(parallel.branches),
             max_parallel: parallel.max_parallel,
@@ -530,6 +536,49 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         None => return Err(malformed("a composite has an unknown mode")),
     };
     Ok(Composite { mode, fail_fast: message.fail_fast })
+}
+
+fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
+    let source = if map.matrix.is_empty() {
+        ItemSource::Parameter(map.iterate_on)
+    } else {
+        let dimensions = map.matrix.into_iter().map(dimension_from_wire);
+        ItemSource::Matrix(dimensions.collect::<Result<_, _>>()?)
+    };
+    let iterate_as = Some(map.iterate_as).filter(|name| !name.is_empty());
+    Ok(CompositeMode::Map {
+        body: SectionNo(map.body),
+        items: MapItems { source, glob: map.glob, batch: map.batch, iterate_as },
+        index_as: map.index_as,
+        max_parallel: map.max_parallel,
+        reducer: map.reducer.map(SectionNo),
+        allowance: map.allowance.map(|wire::FailureAllowance { max, failures_as }| {
+            FailureAllowance { max, failures_as }
+        }),
+    })
+}
+
+fn dimension_to_wire(dimension: &Dimension) -> wire::Dimension {
+    use wire::dimension::Values;
+    let values = match &dimension.values {
+        DimensionValues::Parameter(name) => Values::Parameter(name.clone()),
+        DimensionValues::List(list) => Values::List(list.raw_json().to_owned()),
+    };
+    wire::Dimension { key: dimension.key.clone(), values: Some(values) }
+}
+
+fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeError> {
+    use wire::dimension::Values;
+    let values = match message.values {
+        Some(Values::Parameter(name)) => DimensionValues::Parameter(name),
+        Some(Values::List(text)) => match Value::parse(&text) {
+            Ok(list) if list.raw_json() == text => DimensionValues::List(list),
+            Ok(_) => return Err(DecodeError::NotCanonical),
+            Err(_) => return Err(malformed("a list of a matrix is not valid JSON")),
+        },
+        None => return Err(malformed("a key of a matrix has no values")),
+    };
+    Ok(Dimension { key: message.key, values })
 }
 
 fn branches_to_wire(branches: &[Branch]) -> Vec<wire::Branch> {

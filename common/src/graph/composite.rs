@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::SecretSource;
+use super::{FailureAllowance, MapItems, SecretSource};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
 use crate::value::Value;
@@ -20,16 +20,16 @@ pub struct Composite {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompositeMode {
-    /// One frame of `body` for each item of the parameter `iterate_on`.
+    /// One frame of `body` for each item.
     Map {
         body: SectionNo,
-        iterate_on: String,
-        iterate_as: String,
+        items: MapItems,
         index_as: Option<String>,
         /// The limit of concurrent frames; None: as many as the workers take.
         max_parallel: Option<u32>,
         /// The section of an extra frame after the last item: a task that reduces the lists.
         reducer: Option<SectionNo>,
+        allowance: Option<FailureAllowance>,
     },
     /// One frame for each branch.
     Parallel { branches: Vec<Branch>, max_parallel: Option<u32> },
@@ -120,6 +120,36 @@ impl Composite {
         match &self.mode {
             CompositeMode::Map { reducer, .. } => *reducer,
             _ => None,
+        }
+    }
+
+    /// How a map gets its items.
+    pub fn items(&self) -> Option<&MapItems> {
+        match &self.mode {
+            CompositeMode::Map { items, .. } => Some(items),
+            _ => None,
+        }
+    }
+
+    /// The failures that a map tolerates.
+    pub fn allowance(&self) -> Option<&FailureAllowance> {
+        match &self.mode {
+            CompositeMode::Map { allowance, .. } => allowance.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The parameters that the composite gives to the steps of each frame, except a reducer's.
+    pub fn frame_names(&self) -> Vec<&str> {
+        match &self.mode {
+            CompositeMode::Map { items, index_as, .. } => {
+                items.item_names().chain(index_as.as_deref()).collect()
+            }
+            CompositeMode::Loop { index_as, .. } => index_as.as_deref().into_iter().collect(),
+            CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
+                arguments.iter().map(|argument| argument.name()).collect()
+            }
+            CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => Vec::new(),
         }
     }
 

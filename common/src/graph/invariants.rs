@@ -123,9 +123,10 @@ impl Section {
 pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str> {
     let mut parameters: Vec<&str> = Vec::new();
     match &composite.mode {
-        CompositeMode::Map { iterate_on, iterate_as, index_as, .. } => {
-            parameters.extend([iterate_on.as_str(), iterate_as]);
-            parameters.extend(index_as.as_deref());
+        CompositeMode::Map { items, allowance, .. } => {
+            items.verify()?;
+            parameters.extend(composite.frame_names());
+            parameters.extend(allowance.iter().map(|allowance| allowance.failures_as.as_str()));
         }
         CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
             if let CompositeMode::Dynamic { parameter, secrets: source, .. } = &composite.mode {

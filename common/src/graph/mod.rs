@@ -10,6 +10,7 @@ mod decoder;
 mod description;
 mod duplicate_names;
 mod invariants;
+mod map;
 mod merge;
 mod parameter;
 mod path;
@@ -36,6 +37,7 @@ pub use invariants::{
     MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
     check_step_name, is_env_name, is_image, is_mutex_name,
 };
+pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{

@@ -46,11 +46,11 @@ fn map_graph() -> Graph {
         tasks: vec![script("echo é")],
         composites: vec![Composite::new(CompositeMode::Map {
             body: SectionNo(1),
-            iterate_on: "list".into(),
-            iterate_as: "x".into(),
+            items: MapItems::of("list", "x"),
             index_as: Some("i".into()),
             max_parallel: Some(2),
             reducer: None,
+            allowance: None,
         })],
         sections: vec![root.finish(), body.finish()],
         time_limit: Some(Span::from_secs(60)),
@@ -91,11 +91,11 @@ fn fill_section(random: &mut Random, graph: &mut Graph, number: SectionNo, depth
                 let composite = CompositeNo(graph.composites.len() as u32);
                 let mode = CompositeMode::Map {
                     body,
-                    iterate_on: "list".into(),
-                    iterate_as: "x".into(),
+                    items: MapItems::of("list", "x"),
                     index_as: None,
                     max_parallel: None,
                     reducer: None,
+                    allowance: None,
                 };
                 graph.composites.push(Composite::new(mode));
                 fill_section(random, graph, body, depth + 1);

@@ -252,12 +252,14 @@ impl PrecedingResults {
     }
 }
 
-/// The names that a map gives to its list and to each item. Other enclosing composites have an
-/// entry with empty names, because each has its own scope.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The names that a map gives to its lists and to each item. Other enclosing composites have an
+/// entry without names, because each has its own scope.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapNames {
-    pub list: Arc<str>,
-    pub item: Arc<str>,
+    /// The lists and directories that the map iterates over; a matrix can have several.
+    pub lists: Vec<Arc<str>>,
+    /// The keys of a matrix, and `iterate_as`.
+    pub items: Vec<Arc<str>>,
 }
 
 /// The identity of a trial as users and tasks see it.

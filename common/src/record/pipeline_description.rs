@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::display;
 use crate::graph::{
-    CompositeMode, EdgeKind, Function, Graph, NodeKind, SecretSource, SectionArgument, Shell, Task,
-    TaskCommand,
+    CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind, SecretSource, SectionArgument,
+    Shell, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;
@@ -183,9 +183,23 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
         arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
     };
     let kind = match mode {
-        CompositeMode::Map { iterate_on, iterate_as, .. } => {
-            add("iterate_on", iterate_on.clone());
-            add("iterate_as", iterate_as.clone());
+        CompositeMode::Map { items, allowance, .. } => {
+            match &items.source {
+                ItemSource::Parameter(name) => add("iterate_on", name.clone()),
+                ItemSource::Matrix(dimensions) => {
+                    let keys = dimensions.iter().map(|it| format!("{}: {}", it.key, it.values));
+                    add("matrix", keys.collect::<Vec<_>>().join(", "));
+                }
+            }
+            let options = [
+                ("iterate_as", items.iterate_as.clone()),
+                ("glob", items.glob.clone()),
+                ("batch", items.batch.map(|size| size.to_string())),
+                ("allow_failures", allowance.as_ref().map(ToString::to_string)),
+            ];
+            for (key, value) in options {
+                value.into_iter().for_each(|value| add(key, value));
+            }
             "map"
         }
         CompositeMode::Parallel { .. } => "parallel",

@@ -40,3 +40,12 @@ pub struct Download {
     pub size: u64,
     pub to: PathBuf,
 }
+
+/// The source where there is no catalog.
+pub struct NoBlobs;
+
+impl BlobSource for NoBlobs {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        Err(Error::new(Code::NotFound, format!("cannot read blob {blob}: no catalog is available")))
+    }
+}

@@ -10,6 +10,7 @@ mod code_manifest;
 pub mod files;
 mod gitignore;
 mod inputs;
+mod item_catalog;
 pub mod log_segments;
 pub mod prerelease;
 pub mod references;
@@ -18,7 +19,7 @@ mod result_cache;
 mod shared_store;
 pub mod tree;
 
-pub use blob_source::{BlobSource, Download};
+pub use blob_source::{BlobSource, Download, NoBlobs};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
 pub use code_manifest::{
     CodeManifest, ManifestContent, ManifestEntry, artifact_mtime, check_size, is_unmodified_input,
@@ -32,5 +33,6 @@ pub use inputs::fingerprints::{
 };
 pub use inputs::references::{InputContext, InputReferences, decode_text, read_text_file};
 pub use inputs::upstream::{UpstreamArtifacts, writes_file};
+pub use item_catalog::StoredItems;
 pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
 pub use shared_store::{REUPLOAD_AFTER, SharedStore};

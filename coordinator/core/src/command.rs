@@ -141,13 +141,12 @@ pub enum NodeDecision {
     /// A user's decision on an approval node.
     Approval(ApprovalDecision),
     False,
-    /// The condition cannot be evaluated, or the section cannot be compiled; the node fails with
-    /// this reason.
+    /// The condition, the section or the items cannot be computed; the node fails with this reason.
     Error(Arc<str>),
     /// The encoded graph of a section that a step generated.
     Section(Vec<u8>),
-    /// The list that a map iterates over, as stored in the catalog.
-    List(Payload),
+    /// The items of a map, as a JSON list.
+    Items(Payload),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -297,7 +296,7 @@ impl Command {
                 }
                 Command::Decided { decision: NodeDecision::Section(graph), .. } => graph.len(),
                 Command::Decided {
-                    decision: NodeDecision::List(Payload::Inline(list)), ..
+                    decision: NodeDecision::Items(Payload::Inline(list)), ..
                 } => list.len(),
                 Command::Decided { .. } => 0,
             }

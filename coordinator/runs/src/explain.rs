@@ -64,6 +64,9 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
+        NodeStatus::Succeeded if node.frame_count > 0 && !node.reason.is_empty() => {
+            format!("succeeded: {}", node.reason)
+        }
         NodeStatus::Succeeded => "succeeded".to_owned(),
         NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
             Some(reason) => format!("failed: {}", display::exit_reason(reason)),

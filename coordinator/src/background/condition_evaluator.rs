@@ -1,12 +1,16 @@
-//! The evaluator: evaluates step conditions, compiles generated sections, reads large lists, and
-//! proposes the results.
+//! The evaluator: evaluates step conditions, compiles generated sections, computes the items of
+//! maps, and proposes the results.
 
+use std::collections::HashSet;
 use std::io;
+use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::large_value;
 use dagmar_common::limits::DYNAMIC_SECTION_BYTES_MAX;
+use dagmar_common::map_items::ItemCatalog;
 use dagmar_compiler::{
     CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, compile_section,
 };
@@ -16,6 +20,7 @@ use dagmar_coordinator_core::effect::Refusal;
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest, pending_approvals};
 use dagmar_daemon::panics::isolate;
 use dagmar_integrations::sinks::notifier;
+use dagmar_storage::{BlobSource, StoredItems};
 use serde_json::Value as Json;
 
 use crate::background::leader_state;
@@ -30,7 +35,7 @@ const APPROVAL_NOTIFIED_PREFIX: &str = "asked ";
 /// A queue of pending evaluations. Its thread starts lazily, because few runs have any.
 pub struct Evaluator {
     driver: DriverHandle,
-    read_large: large_value::LargeValueReader,
+    blobs: Arc<dyn BlobSource + Send + Sync>,
     run_sinks: RunSinks,
     queue: Option<Sender<Box<DecisionRequest>>>,
 }
@@ -38,10 +43,10 @@ pub struct Evaluator {
 impl Evaluator {
     pub fn new(
         driver: DriverHandle,
-        read_large: large_value::LargeValueReader,
+        blobs: Arc<dyn BlobSource + Send + Sync>,
         run_sinks: RunSinks,
     ) -> Self {
-        Evaluator { driver, read_large, run_sinks, queue: None }
+        Evaluator { driver, blobs, run_sinks, queue: None }
     }
 
     pub fn enqueue(&mut self, request: Box<DecisionRequest>) -> io::Result<()> {
@@ -49,10 +54,10 @@ impl Evaluator {
             Some(queue) => queue,
             None => {
                 let (queue, requests) = unbounded();
-                let (driver, read_large) = (self.driver.clone(), self.read_large.clone());
+                let (driver, blobs) = (self.driver.clone(), self.blobs.clone());
                 let (run_sinks, conditions) =
                     (self.run_sinks.clone(), ConditionEvaluator::default());
-                let mut work = EvaluatorThread { driver, read_large, run_sinks, conditions };
+                let mut work = EvaluatorThread { driver, blobs, run_sinks, conditions };
                 let work = move || work.serve(&requests).unwrap_or_default();
                 let thread = std::thread::Builder::new().name("evaluator".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
@@ -67,7 +72,7 @@ impl Evaluator {
 
 struct EvaluatorThread {
     driver: DriverHandle,
-    read_large: large_value::LargeValueReader,
+    blobs: Arc<dyn BlobSource + Send + Sync>,
     run_sinks: RunSinks,
     conditions: ConditionEvaluator,
 }
@@ -77,14 +82,14 @@ impl EvaluatorThread {
     fn serve(&mut self, requests: &Receiver<Box<DecisionRequest>>) -> Result<(), DriverStopped> {
         while let Ok(first) = requests.recv() {
             let batch = std::iter::once(first).chain(requests.try_iter());
-            let mut commands = Vec::new();
+            let (mut commands, mut sent_items) = (Vec::new(), HashSet::new());
             for request in batch {
                 if let DecisionKind::Approval { message } = &request.kind {
                     let message = message.clone();
                     // The step still waits for its approval if the notification fails.
                     isolate(|| self.notify_approval(request, message)).unwrap_or(Ok(()))?;
                 } else {
-                    commands.extend(self.evaluate(&request)?);
+                    commands.extend(self.evaluate(&request, &mut sent_items)?);
                 }
             }
             self.driver.propose_all(commands)?;
@@ -128,30 +133,48 @@ impl EvaluatorThread {
         Ok(())
     }
 
-    /// The command that records the result of a request.
-    fn evaluate(&mut self, request: &DecisionRequest) -> Result<Option<Command>, DriverStopped> {
-        let command = evaluate(request, &mut self.conditions, &self.read_large);
-        let Some(Command::Decided {
-            run,
-            node,
-            ticket,
-            decision: NodeDecision::List(Payload::Inline(list)),
-        }) = command
+    /// The command that records the result of a request, unless it was proposed already.
+    /// `sent_items` has the lists that are ahead of it in the log.
+    fn evaluate(
+        &mut self,
+        request: &DecisionRequest,
+        sent_items: &mut HashSet<(RunNo, Digest)>,
+    ) -> Result<Option<Command>, DriverStopped> {
+        let DecisionRequest { run, node, ticket, .. } = *request;
+        let decided = |decision| Command::Decided { run, node, ticket, decision };
+        let DecisionKind::Items(items) = &request.kind else {
+            return Ok(evaluate(request, &mut self.conditions, &*self.blobs));
+        };
+        // The items of an outer map often ask for the same list. A map that does not find it after
+        // all asks again.
+        let key = (run, items.digest());
+        if sent_items.contains(&key) {
+            return Ok(Some(decided(NodeDecision::True)));
+        }
+        let command = evaluate(request, &mut self.conditions, &*self.blobs);
+        let Some(Command::Decided { decision: NodeDecision::Items(Payload::Inline(list)), .. }) =
+            command
         else {
             return Ok(command);
         };
-        let decision = loop {
+        let payload = loop {
             match stage(&self.driver, StagedPart::List, &list)? {
-                Ok(payload) => break NodeDecision::List(payload),
+                Ok(payload) => break payload,
                 Err(Refusal::NotStaged) => {}
                 Err(refusal) => {
-                    break NodeDecision::Error(
-                        format!("cannot store the list: {refusal:?}").into(),
-                    );
+                    let reason = format!("cannot store the list: {refusal:?}");
+                    return Ok(Some(decided(NodeDecision::Error(reason.into()))));
                 }
             }
         };
-        Ok(Some(Command::Decided { run, node, ticket, decision }))
+        sent_items.insert(key);
+        let is_staged = matches!(payload, Payload::Staged(_));
+        let command = decided(NodeDecision::Items(payload));
+        if is_staged {
+            // A staged list is taken once, and another run may stage the same one next.
+            return self.driver.propose_all(vec![command]).map(|_| None);
+        }
+        Ok(Some(command))
     }
 }
 
@@ -160,11 +183,11 @@ impl EvaluatorThread {
 pub fn evaluate(
     request: &DecisionRequest,
     conditions: &mut ConditionEvaluator,
-    read_large: &large_value::LargeValueReader,
+    blobs: &dyn BlobSource,
 ) -> Option<Command> {
     let DecisionRequest { run, node, ticket, kind, .. } = request;
     let decision =
-        isolate(|| compute_decision(kind, conditions, read_large)).unwrap_or_else(|panicked| {
+        isolate(|| compute_decision(kind, conditions, blobs)).unwrap_or_else(|panicked| {
             *conditions = ConditionEvaluator::default();
             Some(NodeDecision::Error(panicked.to_string().into()))
         })?;
@@ -174,10 +197,10 @@ pub fn evaluate(
 fn compute_decision(
     kind: &DecisionKind,
     conditions: &mut ConditionEvaluator,
-    read_large: &large_value::LargeValueReader,
+    blobs: &dyn BlobSource,
 ) -> Option<NodeDecision> {
-    let read_large = |text| read_large(text).map_err(|error| error.to_string());
-    let read = &mut |text| read_large(text);
+    let catalog = StoredItems(blobs);
+    let read = &mut |text| catalog.large_value(text).map_err(|error| error.to_string());
     let decision = match kind {
         DecisionKind::Approval { .. } => return None,
         DecisionKind::Condition { when, parameters, states, has_failed } => {
@@ -199,9 +222,10 @@ fn compute_decision(
                 })
                 .and_then(|graph| section_decision(&graph))
         }
-        DecisionKind::List { text } => {
-            read_large(*text).map(|list| NodeDecision::List(Payload::Inline(list.into_bytes())))
-        }
+        DecisionKind::Items(request) => match request.compute(&catalog) {
+            Ok(list) => Ok(NodeDecision::Items(Payload::Inline(list.into_bytes()))),
+            Err(error) => Err(error.to_string()),
+        },
     };
     Some(decision.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
 }
@@ -218,21 +242,27 @@ fn section_decision(graph: &Graph) -> Result<NodeDecision, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use dagmar_common::graph::SecretSource;
-    use dagmar_common::ids::{Digest, RunNo};
+    use dagmar_common::error::Error;
+    use dagmar_common::graph::{MapItems, SecretSource};
+    use dagmar_common::map_items::ItemsRequest;
     use dagmar_common::scope::Scope;
 
     use super::*;
 
+    struct Buggy;
+
+    impl BlobSource for Buggy {
+        fn open_blob(&self, _: Digest) -> Result<std::fs::File, Error> {
+            panic!("a bug")
+        }
+    }
+
     #[test]
     fn a_panic_fails_only_the_step_being_evaluated() {
-        let read_large: large_value::LargeValueReader = Arc::new(|_| panic!("a bug"));
         let mut conditions = ConditionEvaluator::default();
         let mut decision_of = |kind| {
             let request = DecisionRequest { run: RunNo(1), node: 0, ticket: 1, kind };
-            match evaluate(&request, &mut conditions, &read_large) {
+            match evaluate(&request, &mut conditions, &Buggy) {
                 Some(Command::Decided { decision, .. }) => decision,
                 other => panic!("{other:?}"),
             }
@@ -247,13 +277,15 @@ mod tests {
             states: Vec::new(),
             has_failed: false,
         };
+        let items =
+            ItemsRequest::new(&MapItems::of("large", "x"), |_| Some(value.clone())).unwrap();
         let section = DecisionKind::Section {
             value,
             secrets: SecretSource::default(),
             data_folder: None,
             executor: None,
         };
-        for kind in [condition("params.large == 1"), section, DecisionKind::List { text }] {
+        for kind in [condition("params.large == 1"), section, DecisionKind::Items(items)] {
             assert_eq!(decision_of(kind), NodeDecision::Error("internal error: a bug".into()));
             assert_eq!(decision_of(condition("1 < 2")), NodeDecision::True);
         }

@@ -52,7 +52,7 @@ fn open(data_dir: &Path) -> Coordinator {
         history: Some(RunHistory::at(data_dir)),
         mirror: None,
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        read_large: dagmar_common::large_value::no_catalog(),
+        blobs: std::sync::Arc::new(dagmar_storage::NoBlobs),
     };
     Coordinator::start(config, DriverHandle::new(), NoWorkers).unwrap()
 }

@@ -162,7 +162,7 @@ fn run_daemon(
         history: Some(history.clone()),
         mirror: mirror.clone(),
         run_sinks: run_sinks.clone(),
-        read_large: blobs.large_value_reader(),
+        blobs: Arc::new(blobs.clone()),
     };
     let coordinator = Coordinator::start(config, (handle, inputs), transport)
         .map_err(|error| spawn_error(&error))?;

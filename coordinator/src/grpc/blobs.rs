@@ -15,7 +15,6 @@ use std::time::{Instant, SystemTime};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::large_value;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
@@ -82,15 +81,6 @@ impl ClusterBlobs {
 
     pub fn server(self) -> BlobServiceServer<ClusterBlobs> {
         BlobServiceServer::new(self)
-    }
-
-    /// Reads the texts of large values. Call it outside the async runtime.
-    pub fn large_value_reader(&self) -> large_value::LargeValueReader {
-        let blobs = self.clone();
-        Arc::new(move |text| {
-            blobs.ensure_local(text)?;
-            blobs.store.text(text)
-        })
     }
 
     /// Locates the files of blobs. Call it outside the async runtime.

@@ -18,6 +18,9 @@ use super::scalars::{digest, named_value, output_key, required};
 use super::worker::parse_canonical_json;
 use crate::v1;
 
+/// Separates the names of one map. It cannot occur in the name of a parameter.
+const NAME_SEPARATOR: &str = " ";
+
 /// Slots of each kind that both ends of a stream remember.
 const SLOTS: usize = 1_024;
 
@@ -53,9 +56,9 @@ impl StartEncoder {
                 node: node.0,
                 attempt: *attempt,
                 indices: indices.to_vec(),
-                items: maps.iter().map(|map| map.item.to_string()).collect(),
+                items: maps.iter().map(|map| map.items.join(NAME_SEPARATOR)).collect(),
                 grant_index: granted.0,
-                lists: maps.iter().map(|map| map.list.to_string()).collect(),
+                lists: maps.iter().map(|map| map.lists.join(NAME_SEPARATOR)).collect(),
                 code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
                 preceding_steps: start.preceding_steps.as_deref().map(|preceding| PrecedingSteps {
                     state: preceding.state.to_string(),
@@ -201,7 +204,9 @@ impl StartDecoder {
             return Err(MalformedMessage("map names"));
         }
         let names = trial.lists.into_iter().zip(trial.items);
-        let maps = names.map(|(list, item)| MapNames { list: list.into(), item: item.into() });
+        let split = |names: String| names.split_terminator(NAME_SEPARATOR).map(Arc::from).collect();
+        let maps =
+            names.map(|(lists, items)| MapNames { lists: split(lists), items: split(items) });
         let code = match &*trial.code_snapshot {
             [] => None,
             bytes => Some(digest(bytes)?),

@@ -62,6 +62,15 @@ def test_every_kind_of_step_takes_a_description() -> None:
     assert [document[step.name]["description"] for step in steps] == [step.name for step in steps]
 
 
+def test_a_matrix_keeps_the_order_of_its_keys() -> None:
+    matrix: dict[str, Any] = {"rate": "$rates", "depth": range(2)}
+    step = dagmar.Map("m", Stub("a"), matrix=matrix, allow_failures=0)
+    keys = Pipeline(step).document()["steps"]["m"]
+    assert list(keys["matrix"].items()) == [("rate", "$rates"), ("depth", [0, 1])]
+    assert keys["allow_failures"] == 0
+    assert "iterate_on" not in keys
+
+
 def test_warm_steps_can_be_turned_off() -> None:
     assert Pipeline([Stub("a")], warm=False).document()["warm"] is False
     assert "warm" not in Pipeline([Stub("a")]).document()

@@ -84,10 +84,44 @@ impl Step {
         Step(Keys::default()).with("command", argv.into_iter().collect::<Vec<_>>())
     }
 
-    /// Runs `steps` once for each element of the parameter `list`, passed as the parameter `item`.
+    /// Runs `steps` once for each element or file of the parameter `list`, passed as `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
         let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
         step.with("iterate_as", item).with_raw("branch", steps.branch())
+    }
+
+    /// Runs `steps` once for each combination of the values, with each key as a parameter. A value
+    /// is a list, or a parameter such as `"$rates"`. The first key varies slowest.
+    pub fn matrix<'a>(dimensions: impl IntoIterator<Item = (&'a str, Json)>, steps: Steps) -> Self {
+        let dimensions = dimensions.into_iter();
+        let keys =
+            dimensions.fold(Keys::default(), |keys, (key, it)| keys.set(key, it.to_string()));
+        let step = Step(Keys::default()).with("type", "map").with_raw("matrix", keys.to_json());
+        step.with_raw("branch", steps.branch())
+    }
+
+    /// For a map over a directory: selects its files, such as `**/*.jpg`.
+    #[must_use]
+    pub fn glob(self, pattern: &str) -> Self {
+        self.with("glob", pattern)
+    }
+
+    /// For a map: makes each item a list of up to `size` of the original items.
+    #[must_use]
+    pub fn batch(self, size: u32) -> Self {
+        self.with("batch", size)
+    }
+
+    /// Lets a map succeed if at most `count` items fail.
+    #[must_use]
+    pub fn allow_failures(self, count: u32) -> Self {
+        self.with("allow_failures", count)
+    }
+
+    /// Lets a map succeed however many items fail.
+    #[must_use]
+    pub fn allow_all_failures(self) -> Self {
+        self.with("allow_failures", "all")
     }
 
     /// Runs groups of steps concurrently.
@@ -124,6 +158,16 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_keys_of_a_matrix_keep_their_order() {
+        let step = Step::matrix([("z", json!("$zs")), ("a", json!([1]))], Steps::default());
+        let expected = [
+            r#"{"type":"map","matrix":{"z":"$zs","a":[1]},"branch":{"steps":{}},"#,
+            r#""allow_failures":"all"}"#,
+        ];
+        assert_eq!(step.allow_all_failures().0.to_json(), expected.concat());
+    }
 
     #[test]
     fn steps_keep_their_order_in_the_file() {

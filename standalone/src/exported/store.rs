@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::large_value;
 use dagmar_storage::{BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
 use tokio::runtime::{Handle, Runtime};
@@ -70,16 +69,6 @@ impl ExportStore {
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         self.download(vec![blob])?;
         self.cache.content(blob)
-    }
-
-    /// Reads the texts of large values.
-    pub fn large_value_reader(&self) -> large_value::LargeValueReader {
-        let store = self.clone();
-        Arc::new(move |text| {
-            let read = || store.download(vec![text]).and_then(|()| store.cache.text(text));
-            // The first read removes a corrupt copy, so the second downloads it again.
-            read().or_else(|_| read())
-        })
     }
 }
 

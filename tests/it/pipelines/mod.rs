@@ -6,6 +6,7 @@ pub mod configuration;
 pub mod deep_conditions;
 pub mod dialects;
 pub mod environment;
+pub mod maps;
 pub mod mutexes;
 pub mod path_locks;
 pub mod unreachable_steps;

@@ -2,7 +2,6 @@
 //! crash.
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
-use dagmar_common::large_value;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::ConditionEvaluator;
@@ -304,12 +303,11 @@ impl ReplicaProcess {
                 self.archiving.push((env.now + duration, run));
             }
             MemberOutput::Decide(question) => {
-                // No simulated step writes large values.
-                let texts = large_value::no_catalog();
+                // No simulated step writes large values or directories.
                 let response = condition_evaluator::evaluate(
                     &question,
                     &mut ConditionEvaluator::default(),
-                    &texts,
+                    &dagmar_storage::NoBlobs,
                 );
                 if let Some(response) = response {
                     self.member.propose(response, None);

@@ -34,7 +34,7 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial};
-use dagmar_storage::BlobStore;
+use dagmar_storage::{BlobSource, BlobStore};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
@@ -264,6 +264,11 @@ impl Stages {
     pub fn large_value_reader(&self) -> large_value::LargeValueReader {
         let workspaces = self.workspaces.clone();
         Arc::new(move |text| workspaces.read_large_value(text))
+    }
+
+    /// The catalog, for a coordinator in the same process.
+    pub fn blob_source(&self) -> Arc<dyn BlobSource + Send + Sync> {
+        self.workspaces.clone()
     }
 
     /// The parent directory of all workspaces.

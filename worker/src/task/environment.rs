@@ -524,7 +524,7 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
     entries.push_entry("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
     // After a retry, the same index of a list can hold another item.
-    let items = parameters::items_text(&start.scope, &name.maps);
+    let items = parameters::items_identity(&start.scope, &name.maps);
     let items =
         items.map_or_else(String::new, |items| format!(":{:.8}", Digest::of(items.as_bytes())));
     entries.push_entry("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());

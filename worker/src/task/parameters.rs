@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::lease::MapNames;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
+use dagmar_common::map_items;
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{PREFIXES, is_reserved};
 use dagmar_common::scope::Scope;
@@ -57,8 +58,10 @@ pub fn lists(scope: &Scope, maps: &[MapNames]) -> Parameters {
     let mut map = Some(scope);
     for names in maps.iter().rev() {
         let Some(map_scope) = map else { break };
-        if let Some(list) = map_scope.get(&names.list) {
-            lists.entry(names.list.clone()).or_insert_with(|| list.clone());
+        for name in &names.lists {
+            if let Some(list) = map_scope.get(name) {
+                lists.entry(name.clone()).or_insert_with(|| list.clone());
+            }
         }
         map = map_scope.base.as_ref().and_then(|item| item.base.as_deref());
     }
@@ -66,18 +69,28 @@ pub fn lists(scope: &Scope, maps: &[MapNames]) -> Parameters {
 }
 
 /// The value of `MAGNUS_MAP_VARIABLE`: the items of the surrounding maps, such as `{"chunk": 1}`,
-/// outermost first. If two maps use one name, the inner one counts. None outside of maps, and if
-/// the text is too large for a variable.
+/// with files by their names. None outside of maps, and if the text is too large for a variable.
 pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
-    let mut items: Vec<(&str, &Value)> = Vec::new();
+    let text = items_object(scope, maps, map_items::with_names);
+    text.filter(|text| text.len() <= ENVIRONMENT_VALUE_BYTES_MAX)
+}
+
+/// A text that identifies the items of the surrounding maps, with files by name and content.
+pub fn items_identity(scope: &Scope, maps: &[MapNames]) -> Option<String> {
+    items_object(scope, maps, map_items::identity)
+}
+
+/// The items as a JSON object, outermost first. If two maps use one name, the inner one counts.
+fn items_object(scope: &Scope, maps: &[MapNames], convert: fn(&Value) -> Value) -> Option<String> {
+    let mut items: Vec<(&str, Value)> = Vec::new();
     // The base of a frame holds its item; the scope of the map lies one level below.
     let mut frame = scope.base.as_deref();
-    for name in maps.iter().rev().map(|names| &names.item) {
+    for names in maps.iter().rev() {
         let item_scope = frame?;
-        // Only maps have items; the names of other composites are empty.
-        let is_map = !name.is_empty();
-        if is_map && !items.iter().any(|(known, _)| **known == **name) {
-            items.push((name, item_scope.overlay.get(name)?.1));
+        for name in names.items.iter().rev() {
+            if !items.iter().any(|(known, _)| **known == **name) {
+                items.push((name, convert(item_scope.overlay.get(name)?.1)));
+            }
         }
         frame = item_scope.base.as_deref().and_then(|enclosing| enclosing.base.as_deref());
     }
@@ -86,8 +99,7 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
         .iter()
         .map(|(name, value)| format!("{}: {}", Value::text(name).raw_json(), value.raw_json()));
     let items: Vec<String> = items.collect();
-    let text = format!("{{{}}}", items.join(", "));
-    (!items.is_empty() && text.len() <= ENVIRONMENT_VALUE_BYTES_MAX).then_some(text)
+    (!items.is_empty()).then(|| format!("{{{}}}", items.join(", ")))
 }
 
 /// Adds the prefixed and plain variables of parameters, sorted by name, and deducts their size from
@@ -189,7 +201,8 @@ mod tests {
             Scope { base, ..scope(&[(name, Value::infer(value))]) }
         }
         let names = |all: &[&str]| {
-            let one = |name: &&str| MapNames { list: "all".into(), item: Arc::from(*name) };
+            let one =
+                |name: &&str| MapNames { lists: vec!["all".into()], items: vec![Arc::from(*name)] };
             all.iter().map(one).collect::<Vec<_>>()
         };
         let initial = scope_with("a", "0", None);
@@ -208,6 +221,32 @@ mod tests {
         let large = format!("\"{}\"", "y".repeat(ENVIRONMENT_VALUE_BYTES_MAX));
         let large = scope_with("z", "9", Some(scope_with("a", &large, None)));
         assert_eq!(items_text(&large, &names(&["a"])), None);
+    }
+
+    #[test]
+    fn a_matrix_has_several_lists_and_its_files_appear_by_name() {
+        use dagmar_common::data::{DataRef, FileContent, FileLocation};
+        use dagmar_common::ids::Digest;
+
+        let names = |all: [&str; 2]| all.map(Arc::from).to_vec();
+        let maps = [MapNames { lists: names(["rates", "data"]), items: names(["rate", "file"]) }];
+        let shared = ["rates", "data", "other"].map(|name| (name, Value::infer("[1]")));
+        let shared = Arc::new(scope(&shared));
+        assert_eq!(lists(&shared, &maps).into_keys().collect::<Vec<_>>(), names(["data", "rates"]));
+
+        let trial = |bytes: &[u8]| {
+            let (hash, location) = (Digest::of(bytes), FileLocation::Blob);
+            let content = FileContent { hash, size: 1, is_executable: false, location };
+            let file = DataRef::File { name: "a/b.jpg".into(), content }.to_value();
+            let item = scope(&[("rate", Value::infer("1")), ("file", file)]);
+            Scope {
+                base: Some(Arc::new(Scope { base: Some(shared.clone()), ..item })),
+                ..scope(&[])
+            }
+        };
+        let text = items_text(&trial(b"x"), &maps);
+        assert_eq!(text.as_deref(), Some(r#"{"rate": 1, "file": "a/b.jpg"}"#));
+        assert_ne!(items_identity(&trial(b"x"), &maps), items_identity(&trial(b"y"), &maps));
     }
 
     #[test]

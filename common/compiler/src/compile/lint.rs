@@ -8,7 +8,7 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
-/// Warns about maps over a parameter whose declared type is not a list.
+/// Warns about maps over a parameter whose declared type is neither a list nor a directory.
 pub(super) fn check_map_inputs<'s>(
     section: &'s SectionSpec<'_>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
@@ -18,9 +18,9 @@ pub(super) fn check_map_inputs<'s>(
     for step in &section.steps {
         let StepKind::Composite(composite) = &step.kind else { continue };
         let depth = bound.len();
-        if let ModeSpec::Map { iterate_on, iterate_as, index_as, .. } = &composite.mode {
-            check_list(*iterate_on, parameters, bound, report);
-            bound.push(iterate_as);
+        if let ModeSpec::Map { items, sources, index_as, .. } = &composite.mode {
+            sources.iter().for_each(|name| check_list(*name, parameters, bound, report));
+            bound.extend(items.item_names());
             bound.extend(index_as.as_deref());
         }
         for branch in &composite.branches {
@@ -41,11 +41,11 @@ fn check_list(
     // Inside another map, the name may refer to that map's item.
     let declared = parameters.get(name.value).filter(|_| !bound.contains(&name.value));
     let Some(declared) = declared else { return };
-    if matches!(declared.kind, ParameterKind::List | ParameterKind::Any) {
+    if matches!(declared.kind, ParameterKind::List | ParameterKind::Dir | ParameterKind::Any) {
         return;
     }
     let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));
-    let message = format!("`iterate_on` must be a list, but `{display_name}` is {kind}");
+    let message = format!("a map needs a list or a directory, but `{display_name}` is {kind}");
     let help = "the map will fail unless an earlier step returns a list with this name";
     report
         .warning(DiagnosticCode::NotAList, name.span, message)

@@ -184,10 +184,9 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
     // A dynamic section does not exist yet.
     let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
     match spec {
-        ModeSpec::Map { iterate_on, iterate_as, index_as, max_parallel } => {
-            let iterate_on = iterate_on.value.to_owned();
+        ModeSpec::Map { items, allowance, index_as, max_parallel, .. } => {
             let reducer = branches.get(1).map(|branch| branch.body);
-            CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, reducer }
+            CompositeMode::Map { body, items, index_as, max_parallel, reducer, allowance }
         }
         ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
         ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },

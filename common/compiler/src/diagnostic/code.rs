@@ -209,9 +209,9 @@ codes! {
     UndeclaredParameter = "E0204",
     fix: "Correct the name, or declare it under `parameters`.";
 
-    /// A map iterates over a parameter whose declared type is not a list.
+    /// A map iterates over a parameter whose declared type is neither a list nor a directory.
     NotAList = "E0205",
-    fix: "Declare the parameter with `type: list`.";
+    fix: "Declare the parameter with `type: list` or `type: dir`.";
 
     /// An entry under `steps` starts with `x-`, so it is a custom key and does not run.
     StepLikeAnnotation = "E0206",

@@ -11,7 +11,7 @@ use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{
     BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command,
-    key_tables, pipeline,
+    key_tables, map_items, pipeline,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::nested_pipelines;
@@ -50,30 +50,18 @@ type ModeAndBranches<'t> = Option<(ModeSpec<'t>, Vec<BranchSpec<'t>>)>;
 
 impl<'t> CompositeReader<'_, 't> {
     fn map(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
-        let on = self.required("iterate_on", report);
-        let item = self.required("iterate_as", report);
+        let items = map_items::read(self, report);
         let branch = self.required("branch", report);
-        let index = self.fields.get("index_as");
-        let mut parameter =
-            |field: Option<Field<'t>>| field.and_then(|field| read_parameter_name(field, report));
-        let (iterate_on, iterate_as, index_as) = (parameter(on), parameter(item), parameter(index));
-        if let (Some(item), Some(index)) = (&iterate_as, &index_as)
-            && item.value == index.value
-        {
-            let message =
-                format!("`iterate_as` and `index_as` are both set to `{}`", sanitize(item.value));
-            report
-                .error(DiagnosticCode::Declaration, index.span, message)
-                .note(item.span, "also used here")
-                .help("rename one of them");
-        }
+        let index_as = self.fields.get("index_as");
+        let index_as = index_as.and_then(|field| read_parameter_name(field, report));
+        map_items::reject_duplicate_names(self.fields, report);
+        let allowance = map_items::read_allowance(self.fields, report);
         let max_parallel = self.max_parallel(report);
         let reducer = self.fields.get("reducer").and_then(|field| self.reducer(field, report));
         let body = branch.and_then(|branch| self.body(branch, report));
-        // A map without `iterate_as` is rejected, but the errors in its branch are reported, too.
-        let iterate_as = iterate_as.map(|name| name.value.to_owned()).unwrap_or_default();
+        let (items, sources) = items?;
         let index_as = index_as.map(|index| index.value.to_owned());
-        let mode = ModeSpec::Map { iterate_on: iterate_on?, iterate_as, index_as, max_parallel };
+        let mode = ModeSpec::Map { items, sources, allowance, index_as, max_parallel };
         let bodies = std::iter::once(body?).chain(reducer);
         Some((mode, bodies.map(|body| BranchSpec { name: "", body }).collect()))
     }
@@ -184,7 +172,7 @@ impl<'t> CompositeReader<'_, 't> {
         Some((mode, vec![BranchSpec { name: "", body: body? }]))
     }
 
-    fn required(&self, key: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
+    pub fn required(&self, key: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         let field = self.fields.get(key);
         if field.is_none() {
             let (kind, name) = (self.kind, sanitize(self.name.value));
@@ -258,7 +246,10 @@ impl<'t> CompositeReader<'_, 't> {
     }
 }
 
-fn read_parameter_name<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
+pub(super) fn read_parameter_name<'t>(
+    field: Field<'t>,
+    report: &mut Report<'_>,
+) -> Option<Spanned<&'t str>> {
     let name = field.text(report)?;
     check_parameter_name(name, report).then_some(name)
 }

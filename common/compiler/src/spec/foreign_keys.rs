@@ -190,7 +190,7 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
     ),
     // Fan-out and concurrency
     entry(
-        "foreach matrix strategy with_items with_param expand parallel items",
+        "foreach strategy with_items with_param expand parallel items",
         &[&MAP],
         "write `iterate_on: cities`, with the name of a parameter that holds the list",
     ),

@@ -11,6 +11,7 @@ pub(crate) mod foreign_keys;
 mod foreign_templates;
 pub(crate) mod key_tables;
 pub(crate) mod magnus_requests;
+mod map_items;
 mod notebook;
 mod parameter;
 mod pipeline;
@@ -24,7 +25,9 @@ pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
 
-use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
+use dagmar_common::graph::{
+    FailureAllowance, Graph, MapItems, SecretSource, SectionArgument, Task,
+};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
@@ -123,8 +126,10 @@ pub(crate) enum BodySpec<'t> {
 #[derive(Debug)]
 pub(crate) enum ModeSpec<'t> {
     Map {
-        iterate_on: Spanned<&'t str>,
-        iterate_as: String,
+        items: MapItems,
+        /// Where the parameters that the map reads are named.
+        sources: Vec<Spanned<&'t str>>,
+        allowance: Option<FailureAllowance>,
         index_as: Option<String>,
         max_parallel: Option<u32>,
     },

@@ -183,3 +183,36 @@ fn pipeline_files_can_be_nested() {
            `dagmar run`, which reads nested files)"],
     );
 }
+
+fn map_with(keys: &str) -> String {
+    format!("steps:\n  m: {{type: map, branch: {{steps: {{a: {{type: stub}}}}}},\n    {keys}}}\n")
+}
+
+#[test]
+fn a_matrix_keeps_the_order_of_its_keys() {
+    let keys = "matrix: {z: $data, a: [1, 2]}, glob: '*.csv', index_as: i, allow_failures: all";
+    let matrix = &graph(&map_with(keys)).composites[0];
+    assert_eq!(matrix.frame_names(), ["z", "a", "i"]);
+    assert_eq!(matrix.items().unwrap().to_string(), "each z × a (*.csv)");
+    let allowance = matrix.allowance().unwrap();
+    assert_eq!((allowance.max, &*allowance.failures_as), (None, "failed_items"));
+    let batched = &graph(&map_with("matrix: {z: [1]}, batch: 2, iterate_as: x")).composites[0];
+    assert_eq!(batched.frame_names(), ["x"]);
+}
+
+#[test]
+fn the_options_of_a_map_are_validated() {
+    for (keys, expected) in [
+        ("matrix: {a: [1]}, iterate_on: xs", "`iterate_on` and `matrix` cannot be combined"),
+        ("matrix: {}", "`matrix` is empty"),
+        ("matrix: {a: rates}", "`a` must be a list, or a parameter such as `$rates`"),
+        ("matrix: {a: [1]}, batch: 2", "is missing `iterate_as`"),
+        ("matrix: {a: [1]}, index_as: a", "a key of `matrix` and `index_as` are both set to `a`"),
+        ("matrix: {a: $d}, glob: ../x", "invalid path pattern `../x`"),
+        ("matrix: {a: [1]}, allow_failures: true", "must be a number of items or `all`"),
+        ("matrix: {a: [1]}, failures_as: f", "`failures_as` needs `allow_failures`"),
+    ] {
+        let found = super::messages(&map_with(keys));
+        assert!(matches!(&*found, [only] if only.contains(expected)), "{keys}: {found:#?}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Tests of compiled graphs: heads, edges, terminals, sections, tasks.
 
+use dagmar_common::graph::MapItems;
 use dagmar_common::graph::{
     Backoff, CompositeMode, ExecutionGuarantees, Function, ParameterKind, Placement, Resources,
     Shell, TaskCommand,
@@ -165,12 +166,12 @@ fn nested_maps_are_numbered_in_preorder() {
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[3, 5]), "m.3.n.5.work");
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[7]), "k.7.work");
     assert_eq!(graph.tasks.len(), 1);
-    let CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, .. } =
+    let CompositeMode::Map { body, items, index_as, max_parallel, .. } =
         &graph.composite(CompositeNo(0)).mode
     else {
         panic!("expected a map")
     };
-    assert_eq!((*body, iterate_on.as_str(), iterate_as.as_str()), (SectionNo(1), "rows", "row"));
+    assert_eq!((*body, items), (SectionNo(1), &MapItems::of("rows", "row")));
     assert_eq!((index_as.as_deref(), *max_parallel), (Some("i"), Some(4)));
 }
 

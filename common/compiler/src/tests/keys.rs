@@ -321,8 +321,8 @@ fn maps_are_validated() {
     check(
         "parameters: {n: 3}\nsteps:\n  m: {type: map, iterate_on: n, iterate_as: x, branch: \
          {steps: {a: {type: stub}}}}\n",
-        &["3:30 E0205 `iterate_on` must be a list, but `n` is an integer (the map will fail \
-             unless an earlier step returns a list with this name)"],
+        &["3:30 E0205 a map needs a list or a directory, but `n` is an integer (the map will \
+             fail unless an earlier step returns a list with this name)"],
     );
 }
 

@@ -124,3 +124,14 @@ steps:
         assert!(text.contains(part), "no {part} in {text}");
     }
 }
+
+#[test]
+fn matrices_and_batches_are_exported_but_allowed_failures_are_not() {
+    let map = |keys: &str| {
+        let branch = "branch: {steps: {a: {command: x}}}";
+        machine(&format!("steps: {{m: {{type: map, matrix: {{a: [1, 2]}}, {keys}, {branch}}}}}"))
+    };
+    assert!(map("batch: 2, iterate_as: x").is_ok());
+    let unsupported = map("allow_failures: 1").expect_err("the engine decides how a map ends");
+    assert_eq!(unsupported[0].limitation, crate::ALLOW_FAILURES);
+}

@@ -8,8 +8,9 @@ use super::step_index::step_type;
 use super::{JsonWriter, RunLogHeader};
 use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
-    Backoff, Branch, CompositeMode, Condition, EdgeKind, Function, Graph, NodeKind, ParameterKind,
-    Section, SectionArgument, Shell, Task, TaskCommand, TaskEnvironment,
+    Backoff, Branch, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Function,
+    Graph, ItemSource, MapItems, NodeKind, ParameterKind, Section, SectionArgument, Shell, Task,
+    TaskCommand, TaskEnvironment,
 };
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;
@@ -373,9 +374,15 @@ fn write_composite<W: Write>(
         json.field("max_parallel", max)?;
     }
     match &composite.mode {
-        CompositeMode::Map { body, iterate_on, iterate_as, index_as, reducer, .. } => {
-            json.text_field("iterate_on", iterate_on)?;
-            json.text_field("iterate_as", iterate_as)?;
+        CompositeMode::Map { body, items, index_as, reducer, allowance, .. } => {
+            write_items(json, items)?;
+            if let Some(allowance) = allowance {
+                match allowance.max {
+                    Some(max) => json.field("allow_failures", max)?,
+                    None => json.text_field("allow_failures", "all")?,
+                }
+                json.text_field("failures_as", &allowance.failures_as)?;
+            }
             write_optional(json, "index_as", index_as.as_deref())?;
             write_optional(
                 json,
@@ -449,6 +456,25 @@ fn reducer_of(graph: &Graph, section: SectionNo) -> Option<&str> {
         Function::Process(TaskCommand::Python(function)) => Some(&function.path),
         _ => None,
     }
+}
+
+fn write_items<W: Write>(json: &mut JsonWriter<W>, items: &MapItems) -> io::Result<()> {
+    match &items.source {
+        ItemSource::Parameter(name) => json.text_field("iterate_on", name)?,
+        ItemSource::Matrix(dimensions) => {
+            json.object_field("matrix")?;
+            for Dimension { key, values } in dimensions {
+                match values {
+                    DimensionValues::Parameter(_) => json.text_field(key, &values.to_string())?,
+                    DimensionValues::List(list) => json.field(key, list.raw_json())?,
+                }
+            }
+            json.end_object()?;
+        }
+    }
+    write_optional(json, "iterate_as", items.iterate_as.as_deref())?;
+    write_optional(json, "glob", items.glob.as_deref())?;
+    items.batch.map_or(Ok(()), |size| json.field("batch", size))
 }
 
 fn write_optional<W: Write>(

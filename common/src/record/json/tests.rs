@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::graph::{
-    Composite, CompositeMode, EdgeKind, Function, Resources, SectionBuilder, Shell, Task,
+    Composite, CompositeMode, EdgeKind, Function, MapItems, Resources, SectionBuilder, Shell, Task,
     TaskCommand,
 };
 use crate::ids::{CompositeNo, SectionNo, TaskNo};
@@ -33,11 +33,11 @@ pub(in crate::record) fn graph() -> Graph {
     body.node("w", crate::graph::NodeKind::Task(TaskNo(1)), true);
     let mode = CompositeMode::Map {
         body: SectionNo(1),
-        iterate_on: "items".to_owned(),
-        iterate_as: "x".to_owned(),
+        items: MapItems::of("items", "x"),
         index_as: None,
         max_parallel: None,
         reducer: None,
+        allowance: None,
     };
     Graph {
         name: "hello".to_owned(),

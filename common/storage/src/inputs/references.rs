@@ -80,8 +80,10 @@ impl InputContext {
         let mut names = Vec::new();
         for composite in &graph.composites {
             match &composite.mode {
-                CompositeMode::Map { iterate_on, iterate_as, .. } => {
-                    names.push((iterate_on, iterate_as));
+                CompositeMode::Map { items, .. } => {
+                    for from in items.source_names() {
+                        names.extend(items.item_names().map(|name| (from, name)));
+                    }
                 }
                 CompositeMode::Nested { arguments: with, .. }
                 | CompositeMode::Dynamic { arguments: with, .. } => {
@@ -92,7 +94,7 @@ impl InputContext {
                                 texts.insert(value.raw_json().to_owned());
                             }
                             graph::SectionArgument::Parameter { name, from } => {
-                                names.push((from, name))
+                                names.push((from.as_str(), name.as_str()))
                             }
                         }
                     }
@@ -104,7 +106,7 @@ impl InputContext {
         for _ in 0..names.len().min(NESTING_DEPTH_MAX) {
             for (from, name) in &names {
                 let texts = self.values.get(*from).cloned().unwrap_or_default();
-                self.values.entry((*name).clone()).or_default().extend(texts);
+                self.values.entry((*name).to_owned()).or_default().extend(texts);
             }
         }
         self

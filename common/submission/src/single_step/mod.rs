@@ -1,12 +1,13 @@
 //! One step of a pipeline as a run of its own, for `run --step` and `shell`.
 
 mod failures;
+mod items;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_api::{RunLog, list_runs, no_such_attempt, no_such_step};
+use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
@@ -16,7 +17,7 @@ use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::run_filter::ListRunsQuery;
-use dagmar_common::record::{RunLogEntry, display, unfold};
+use dagmar_common::record::{RunLogEntry, unfold};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
@@ -87,7 +88,8 @@ impl SubmissionBuilder<'_> {
         let mut inputs = inputs.unwrap_or_default();
         let explicit = source.arguments.iter().filter_map(|argument| argument.split_once('='));
         inputs.overrides.extend(explicit.map(|(name, _)| Arc::from(name)));
-        let mut step = SingleStep::extract(&full_graph, step, pipeline.parameters, inputs)?;
+        let mut step =
+            SingleStep::extract(&full_graph, step, pipeline.parameters, inputs, self.service)?;
         if self.options.is_interactive {
             step.make_interactive();
         }
@@ -185,12 +187,15 @@ impl SingleStep {
         step: Option<&str>,
         parameters: Values,
         inputs: StepInputs,
+        service: &dyn RunService,
     ) -> Result<Self, Error> {
         let location = step.map_or_else(|| only_task(pipeline), |step| locate(pipeline, step))?;
         let mut parameters: BTreeMap<_, _> = parameters.into_iter().collect();
         for (composite, frame) in &location.frames {
-            let provided = frame_values(composite, *frame, &parameters)?.into_iter();
-            parameters.extend(provided.filter(|(name, _)| !inputs.overrides.contains(name)));
+            let provided =
+                frame_values(composite, *frame, &parameters, &inputs.overrides, service)?;
+            parameters
+                .extend(provided.into_iter().filter(|(name, _)| !inputs.overrides.contains(name)));
         }
         parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
@@ -227,21 +232,17 @@ fn frame_values(
     composite: &Composite,
     frame: u32,
     outer: &BTreeMap<Arc<str>, Value>,
+    overrides: &[Arc<str>],
+    service: &dyn RunService,
 ) -> Result<Values, Error> {
     let index = |name: &Option<String>| -> Values {
         name.iter().map(|name| (name.as_str().into(), Value::from_json(&frame.into()))).collect()
     };
     Ok(match &composite.mode {
-        CompositeMode::Map { iterate_on, iterate_as, index_as, .. } => {
+        CompositeMode::Map { items, index_as, .. } => {
             let mut values = index(index_as);
-            let list = outer.get(iterate_on.as_str()).map(Value::to_json);
-            if let Some(items) = list.as_ref().and_then(|list| list.as_array()) {
-                let item = items.get(frame as usize).ok_or_else(|| {
-                    let count = display::format_count(items.len() as u64, "item");
-                    let message = format!("item {frame} not found: `{iterate_on}` has {count}");
-                    Error::new(Code::NotFound, message).with_help("item indices start at 0")
-                })?;
-                values.push((iterate_as.as_str().into(), Value::from_json(item)));
+            if !items.item_names().all(|name| overrides.iter().any(|it| **it == *name)) {
+                values.extend(items::item_values(items, frame, outer, service)?);
             }
             values
         }

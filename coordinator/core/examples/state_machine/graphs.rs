@@ -1,7 +1,8 @@
 //! The benchmark graphs.
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task,
+    Composite, CompositeMode, EdgeKind, Function, Graph, MapItems, NodeKind, Resources,
+    SectionBuilder, Task,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 
@@ -56,11 +57,11 @@ pub fn map() -> Graph {
     graph.sections = vec![root.finish(), body.finish()];
     graph.composites.push(Composite::new(CompositeMode::Map {
         body: SectionNo(1),
-        iterate_on: "items".into(),
-        iterate_as: "item".into(),
+        items: MapItems::of("items", "item"),
         index_as: None,
         max_parallel: None,
         reducer: None,
+        allowance: None,
     }));
     graph.finish()
 }

@@ -1,5 +1,5 @@
 //! Applies the leader's decisions, including generated sections, which extend the run's graph, and
-//! long lists.
+//! the items of maps.
 
 use std::sync::Arc;
 
@@ -29,17 +29,18 @@ impl State {
             return Reply::Dropped;
         }
         let decision = match decision {
-            NodeDecision::List(payload) => {
+            NodeDecision::Items(payload) => {
                 // If a leader change lost the payload, the leader sends it again.
                 let Ok(text) = self.take_payload(payload) else { return Reply::Dropped };
-                let digest = Digest::of(&text);
-                match String::from_utf8(text) {
-                    Ok(text) => {
-                        let run = self.runs.get_mut(slot);
-                        run.lists.insert(digest, Value::from_raw_json(text));
+                let run = self.runs.get_mut(slot);
+                match (run.items_request(row), String::from_utf8(text)) {
+                    (Some(request), Ok(text)) => {
+                        let list = run.lists.entry(request.digest());
+                        list.or_insert_with(|| Value::from_raw_json(text));
                         NodeDecision::True
                     }
-                    Err(_) => NodeDecision::Error("the list is not valid UTF-8".into()),
+                    (None, _) => NodeDecision::Error("this step does not expect items".into()),
+                    (_, Err(_)) => NodeDecision::Error("the list is not valid UTF-8".into()),
                 }
             }
             NodeDecision::Section(bytes) => match self.add_section(entry, slot, row, &bytes) {

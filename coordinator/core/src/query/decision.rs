@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::graph::{CompositeMode, SecretSource, Section};
-use dagmar_common::ids::{Digest, NodeNo, RunNo};
-use dagmar_common::large_value;
+use dagmar_common::ids::{NodeNo, RunNo};
+use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::Scope;
@@ -39,8 +39,8 @@ pub enum DecisionKind {
     },
     /// A user's decision; the leader only sends notifications.
     Approval { message: String },
-    /// The text of the list that a map iterates over.
-    List { text: Digest },
+    /// The items of a map that does not simply iterate over a list in the state.
+    Items(ItemsRequest),
     /// The graph of a section that a step generated.
     Section {
         value: Value,
@@ -64,9 +64,9 @@ impl State {
             return Some(request(DecisionKind::Approval { message: message.to_owned() }));
         }
         if row.awaiting_content.contains(&node)
-            && let Some(list) = row.list_at(node)
+            && let Some(items) = row.items_request(node)
         {
-            return Some(request(DecisionKind::List { text: large_value::as_reference(&list)? }));
+            return Some(request(DecisionKind::Items(items)));
         }
         if row.awaiting_content.contains(&node) {
             let CompositeMode::Dynamic { secrets, data_folder, executor, .. } =

@@ -74,6 +74,11 @@ impl RunRow {
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
             EndReason::SectionError => format!("cannot run section: {}", error()),
+            EndReason::ItemsError => format!("cannot list the items: {}", error()),
+            EndReason::FailuresAllowed => group().map_or_else(String::new, |group| {
+                let (failed, count) = (group.failed_frame_count(), group.frame_count());
+                format!("{failed} of {count} items failed (allowed)")
+            }),
             EndReason::FinalizerTimeout => "timed out after the run was stopped".into(),
             // The reason is in the imported record.
             EndReason::Reused => String::new(),
@@ -95,7 +100,7 @@ impl RunRow {
     fn parameter_of(&self, kind: NodeKind) -> Option<&str> {
         let NodeKind::Composite(composite) = kind else { return None };
         match &self.graph.graph.composite(composite).mode {
-            CompositeMode::Map { iterate_on, .. } => Some(iterate_on),
+            CompositeMode::Map { items, .. } => items.plain_source(),
             CompositeMode::Conditional { parameter, .. } => Some(parameter),
             _ => None,
         }
@@ -104,8 +109,9 @@ impl RunRow {
     fn describe_missing_parameter(&self, kind: NodeKind) -> String {
         let NodeKind::Composite(composite) = kind else { return String::new() };
         match &self.graph.graph.composite(composite).mode {
-            CompositeMode::Map { iterate_on, .. } => {
-                format!("parameter `{iterate_on}` not found (needed to iterate)")
+            CompositeMode::Map { items, .. } => {
+                let names: Vec<_> = items.source_names().map(|name| format!("`{name}`")).collect();
+                format!("parameter {} not found (needed to iterate)", names.join(" or "))
             }
             CompositeMode::Conditional { parameter, .. } => {
                 format!("parameter `{parameter}` not found (needed to choose a branch)")
@@ -133,6 +139,9 @@ impl RunRow {
         let count = group.frame_count();
         match self.mode(group) {
             CompositeMode::Map { .. } if group.is_reducing => "the reducer failed".into(),
+            CompositeMode::Map { allowance: Some(allowance), .. } => {
+                format!("{} of {count} items failed ({allowance} allowed)", group.failed)
+            }
             CompositeMode::Map { .. } => format!("{} of {count} items failed", group.failed),
             CompositeMode::Parallel { .. } => {
                 format!("{} of {count} branches failed", group.failed)

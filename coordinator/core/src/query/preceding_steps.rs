@@ -8,22 +8,17 @@ use dagmar_common::record::{NodeStatus, display};
 use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
-use crate::rules::map_items;
-use crate::state::composite::GroupRow;
 use crate::state::frame::FrameFlags;
 use crate::state::node::{NONE, NodeFlags, NodeSummary};
 use crate::state::run::{RunRow, StopReason, StoredContext};
-
-/// The size in bytes of the longest list that is searched for an item.
-const SEARCHED_LIST_BYTES_MAX: usize = 64 << 10;
 
 /// Failed steps, found depth first.
 struct FailureCollector<'a> {
     run: &'a RunRow,
     /// Each as a JSON object.
     entries: Vec<String>,
-    /// The item around the current step, as JSON.
-    item: Option<String>,
+    /// The item around the current step.
+    item: Option<Value>,
 }
 
 impl RunRow {
@@ -121,7 +116,7 @@ impl FailureCollector<'_> {
                 let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
                 let outer_item = self.item.clone();
                 if self.run.composite(row).is_map() {
-                    self.item = item_text(row, frame);
+                    self.item = row.displayed_item(frame);
                 }
                 for no in self.run.graph.graph.section(section).nodes() {
                     self.visit_node(location, section, no, &indices);
@@ -159,7 +154,7 @@ impl FailureCollector<'_> {
             Some(reason) if text.is_empty() => display::exit_reason(reason),
             _ => text,
         };
-        let (item, lines) = (self.item.as_deref(), lines.unwrap_or_default());
+        let (item, lines) = (self.item.as_ref().map(Value::raw_json), lines.unwrap_or_default());
         self.entries.push(PrecedingResults::failure_json(&path, item, number, &reason, &lines));
     }
 }
@@ -175,19 +170,9 @@ impl RunRow {
         }
         let row = self.groups.get(group);
         if self.composite(row).is_map() {
-            item_text(row, *frame).map(|text| Value::from_raw_json(text).unquoted())
+            row.displayed_item(*frame).map(|item| item.unquoted())
         } else {
             self.enclosing_item(parent, outer_indices)
         }
     }
-}
-
-/// The text of an item; None if the list is too long to search.
-fn item_text(row: &GroupRow, frame: u32) -> Option<String> {
-    let list = row.items.raw_json();
-    if list.len() > SEARCHED_LIST_BYTES_MAX {
-        return None;
-    }
-    let (start, end) = map_items::nth(list, frame)?;
-    Some(list[start as usize..end as usize].to_owned())
 }

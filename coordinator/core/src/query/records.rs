@@ -16,10 +16,10 @@ use dagmar_common::record::{
 use dagmar_common::scope::{Rank, ValueView};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
+use dagmar_common::{json_list, map_items};
 
 use super::RunningTrials;
 use super::inputs::InputTracker;
-use crate::rules::map_items;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
@@ -157,7 +157,7 @@ impl CompositeCursor {
             let own_frames = frames.filter(|(_, frame)| !frame.is_free() && frame.group == group);
             open.extend(own_frames.map(|(number, frame)| (frame.item, number)));
         }
-        let cursor = map_items::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
+        let cursor = json_list::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
         CompositeCursor {
             group,
             next: run.groups.get(group).first,
@@ -255,25 +255,20 @@ impl CompositeCursor {
         }
     }
 
-    /// The text of item `next`, strings without quotes; then moves on to the item after it. The
+    /// The label of item `next`; then moves on to the item after it. The
     /// branch of a conditional has the value that chose it.
     fn take_label(&mut self, run: &RunRow) -> Arc<str> {
         self.next += 1;
         let group = run.groups.get(self.group);
         let list = group.items.raw_json();
         let span = if run.composite(group).is_map() {
-            map_items::next(list, self.cursor)
+            json_list::next(list, self.cursor)
         } else {
             Some((0, list.len() as u32, 0))
         };
         let Some((start, end, next_cursor)) = span else { return Arc::default() };
         self.cursor = next_cursor;
-        let item = &list[start as usize..end as usize];
-        if item.starts_with('"') {
-            Value::from_raw_json(item).unquoted().into()
-        } else {
-            item.into()
-        }
+        map_items::label(&list[start as usize..end as usize]).into()
     }
 }
 

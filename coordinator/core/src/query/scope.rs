@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, NodeKind};
+use dagmar_common::graph::{CompositeMode, MapItems, NodeKind};
 use dagmar_common::lease::MapNames;
 use dagmar_common::scope::{Rank, Scope, ValueView};
 use dagmar_common::value::Value;
@@ -48,9 +48,9 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
 
 /// The value that a frame gives to its steps under this name.
 fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
-    let (item_name, index_name) = item_names(run, group, frame);
-    if item_name == Some(name) {
-        return Some(item_value(group, frame));
+    let (items, index_name) = item_names(run, group, frame);
+    if let Some((_, value)) = item_values(items, group, frame).find(|(key, _)| *key == name) {
+        return Some(Value::from_raw_json(value));
     }
     if index_name == Some(name) {
         return Some(Value::from_raw_json(frame.item.to_string()));
@@ -80,11 +80,11 @@ fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
 /// iterations, or the arguments of a section.
 pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
     let group = run.groups.get(frame.group);
-    let (item_name, index_name) = item_names(run, group, frame);
+    let (items, index_name) = item_names(run, group, frame);
     let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
     // The name of an item wins over that of its index, and both over what was written before.
-    if let Some(name) = item_name {
-        view = view.with(&name.into(), Rank::MAX, item_value(group, frame));
+    for (name, value) in item_values(items, group, frame) {
+        view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(value));
     }
     if let Some(name) = index_name {
         view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(frame.item.to_string()));
@@ -97,10 +97,10 @@ fn item_names<'a>(
     run: &'a RunRow,
     group: &GroupRow,
     frame: &FrameRow,
-) -> (Option<&'a str>, Option<&'a str>) {
+) -> (Option<&'a MapItems>, Option<&'a str>) {
     match run.mode(group) {
         _ if group.is_reducer(frame.item) => (None, None),
-        CompositeMode::Map { iterate_as, index_as, .. } => (Some(iterate_as), index_as.as_deref()),
+        CompositeMode::Map { items, index_as, .. } => (Some(items), index_as.as_deref()),
         CompositeMode::Loop { index_as, .. } => (None, index_as.as_deref()),
         _ => (None, None),
     }
@@ -116,12 +116,11 @@ pub(crate) fn map_names(run: &RunRow, mut frame: u32) -> Arc<[MapNames]> {
             break;
         }
         let group = run.groups.get(parent);
-        let (list, item) = match run.mode(group) {
-            _ if group.is_reducer(run.frames.get(frame).item) => ("", ""),
-            CompositeMode::Map { iterate_on, iterate_as, .. } => (&**iterate_on, &**iterate_as),
-            _ => ("", ""),
-        };
-        names.push(MapNames { list: list.into(), item: item.into() });
+        let (items, _) = item_names(run, group, run.frames.get(frame));
+        names.push(items.map_or_else(MapNames::default, |items| MapNames {
+            lists: items.source_names().map(Arc::from).collect(),
+            items: items.item_names().map(Arc::from).collect(),
+        }));
         frame = run.nodes.get(group.node).frame;
     }
     names.reverse();
@@ -147,7 +146,12 @@ pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
     numbers.into()
 }
 
-fn item_value(group: &GroupRow, frame: &FrameRow) -> Value {
-    let text = group.items.raw_json();
-    Value::from_raw_json(&text[frame.item_start as usize..frame.item_end as usize])
+/// The parameters that hold the item of a frame and its parts, as JSON.
+fn item_values<'a>(
+    items: Option<&'a MapItems>,
+    group: &'a GroupRow,
+    frame: &FrameRow,
+) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+    let span = frame.item_start as usize..frame.item_end as usize;
+    items.map(|items| items.bindings(&group.items.raw_json()[span])).into_iter().flatten()
 }

@@ -5,7 +5,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::graph::{
+    Composite, CompositeMode, Condition, EdgeKind, Graph, MapItems, NodeKind, Task,
+};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
 use dagmar_common::record::compare::wildcard_path;
@@ -13,8 +15,10 @@ use dagmar_common::scope::Rank;
 
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
-    /// The changed parameters, each with its edit if it is a list in both runs.
-    pub parameters: BTreeMap<Arc<str>, Option<ListEdit>>,
+    /// The changed parameters.
+    pub parameters: BTreeSet<Arc<str>>,
+    /// Compares the items of a map in both runs, if their initial parameters determine them.
+    pub item_edit: &'a dyn Fn(&MapItems) -> Option<ListEdit>,
     /// Whether a task in a map may read the whole list of this name, beside its item.
     pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
     /// Lists the changed inputs of the task at a path, such as `file a.csv`.
@@ -318,7 +322,7 @@ impl Comparison<'_> {
         differences.extend(variables.map(|name| format!("variable {name} changed")));
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let unread_list = list.filter(|list| !(self.external.reads_list)(task, list));
-        let parameters = self.external.parameters.keys().filter(|name| Some(*name) != unread_list);
+        let parameters = self.external.parameters.iter().filter(|name| Some(*name) != unread_list);
         differences.extend(parameters.map(|name| format!("parameter {name} changed")));
         differences.extend((self.external.changed_files)(path, task));
         differences
@@ -327,16 +331,18 @@ impl Comparison<'_> {
     /// The edited list of a map of the pipeline itself. None if conditions or composites in its
     /// items could look at the whole list.
     fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<(Arc<str>, ListEdit)> {
-        let CompositeMode::Map { iterate_on, body, .. } = mode else { return None };
-        let (name, edit) = self.external.parameters.get_key_value(iterate_on.as_str())?;
+        let CompositeMode::Map { items, body, .. } = mode else { return None };
+        // Any further changed parameter makes all steps run again.
+        let name = items.source_names().find_map(|name| self.external.parameters.get(name))?;
         let (graph, section) = (self.graphs[1], self.graphs[1].section(*body));
         let is_plain = |node| {
             !matches!(section.kind(node), NodeKind::Composite(_))
                 && graph.condition(*body, node).is_none()
         };
-        let edit =
-            edit.as_ref().filter(|_| !path.contains('.') && section.nodes().all(is_plain))?;
-        Some((name.clone(), edit.clone()))
+        if path.contains('.') || !section.nodes().all(is_plain) {
+            return None;
+        }
+        Some((name.clone(), (self.external.item_edit)(items)?))
     }
 
     fn compare_composites(
@@ -373,6 +379,8 @@ impl Comparison<'_> {
         }
         let earlier_bodies = earlier.map_or(0, |earlier| earlier.sections().len());
         differs |= earlier_bodies != bodies.len();
+        // The items keep their results, but the map may end differently.
+        differs |= earlier.is_some_and(|earlier| earlier.allowance() != composite.allowance());
         let is_same = earlier.is_some_and(|earlier| {
             normalized_mode(&earlier.mode) == normalized_mode(&composite.mode)
         });
@@ -423,12 +431,13 @@ fn propagate_downstream(
     }
 }
 
-/// A composite's mode without its section numbers and its concurrency limit.
+/// A composite's mode without its section numbers and the settings that do not affect its frames.
 fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
     let none = SectionNo(0);
     let mut mode = mode.clone();
     match &mut mode {
-        CompositeMode::Map { body, max_parallel, reducer, .. } => {
+        CompositeMode::Map { body, max_parallel, reducer, allowance, .. } => {
+            *allowance = None;
             (*body, *max_parallel, *reducer) = (none, None, reducer.map(|_| none));
         }
         CompositeMode::Parallel { branches, max_parallel } => {

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, SectionArgument};
 use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
 use dagmar_common::lease::OutputSource;
+use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
-use dagmar_common::{artifact, large_value};
+use dagmar_common::{artifact, json_list};
 
 use crate::query::scope;
+use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
-use crate::rules::{RunTurn, map_items};
 use crate::state::composite::{GroupRow, ItemRange, MergeState, Phase};
 use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeSummary};
@@ -39,6 +40,7 @@ impl RunTurn<'_> {
             composite,
             body: mode.body(frames.first.min(frames.end.saturating_sub(1))),
             items: frames.items,
+            item_cursors: Default::default(),
             cursor: frames.cursor,
             inputs: frames.inputs,
             first: frames.first,
@@ -49,6 +51,7 @@ impl RunTurn<'_> {
             ended: 0,
             failed: 0,
             cancelled: 0,
+            failing_items: Default::default(),
             phase: Phase::Running,
             is_opening: true,
             is_halted,
@@ -88,12 +91,12 @@ impl RunTurn<'_> {
         let next_item = match row.retried.first() {
             _ if row.open >= max_open_frames => None,
             Some(item) if is_map => {
-                map_items::nth(list, *item).map(|(start, end)| (*item, start, end, row.cursor))
+                row.item_span(*item).map(|(start, end)| (*item, start, end, row.cursor))
             }
             Some(item) => Some((*item, 0, list.len() as u32, row.cursor)),
             None if row.next >= row.count || row.is_truncated() => None,
             None if row.is_reducing => Some((row.next, 0, 0, 0)),
-            None if is_map => map_items::next(list, row.cursor)
+            None if is_map => json_list::next(list, row.cursor)
                 .map(|(start, end, next_cursor)| (row.next, start, end, next_cursor)),
             None => Some((row.next, 0, list.len() as u32, 0)),
         };
@@ -258,11 +261,12 @@ impl RunTurn<'_> {
         if row.phase != Phase::Running {
             return;
         }
-        let (status, reason) = row.final_status();
+        let (status, reason) = self.run.final_status(row);
         let is_loop = self.run.composite(row).is_loop();
         let makes_lists = self.run.makes_lists(row);
-        let has_values =
-            row.has_results || (makes_lists && !self.declared_lists(row.composite).is_empty());
+        let has_values = row.has_results
+            || self.run.composite(row).allowance().is_some()
+            || (makes_lists && !self.declared_lists(row.composite).is_empty());
         // A failed loop keeps the values of its earlier iterations.
         let publishes_values = match status {
             NodeStatus::Succeeded => true,
@@ -291,14 +295,18 @@ impl RunTurn<'_> {
     }
 }
 
-impl GroupRow {
-    /// How the composite ends, once all of its frames have ended.
-    pub(super) fn final_status(&self) -> (NodeStatus, EndReason) {
-        match (self.cancelled, self.failed) {
+impl RunRow {
+    /// How a composite ends, once all of its frames have ended.
+    pub(super) fn final_status(&self, group: &GroupRow) -> (NodeStatus, EndReason) {
+        let failing = group.failing_items.len();
+        let is_allowed = self.composite(group).allowance().is_some_and(|it| it.allows(failing));
+        let tolerated = if is_allowed { failing as u32 } else { 0 };
+        match (group.cancelled, group.failed - tolerated) {
+            (0, 0) if tolerated > 0 => (NodeStatus::Succeeded, EndReason::FailuresAllowed),
             (0, 0) => (NodeStatus::Succeeded, EndReason::Normal),
             (0, _) => (NodeStatus::Failed, EndReason::ItemsFailed),
-            (_, 1..) if self.is_halted => (NodeStatus::Failed, EndReason::ItemsFailed),
-            (_, _) if self.is_halted => (NodeStatus::Cancelled, EndReason::FailFast),
+            (_, 1..) if group.is_halted => (NodeStatus::Failed, EndReason::ItemsFailed),
+            (_, _) if group.is_halted => (NodeStatus::Cancelled, EndReason::FailFast),
             (_, _) => (NodeStatus::Cancelled, EndReason::RunStopped),
         }
     }
@@ -326,24 +334,19 @@ impl InitialFrames {
 }
 
 /// Chooses the frames of the composite at `row`, or returns why it fails. None if the leader must
-/// first compile its section or load its list.
+/// first compile its section or compute its items.
 fn initial_frames(
     run: &RunRow,
     row: u32,
     composite: &Composite,
 ) -> Result<Option<InitialFrames>, EndReason> {
     let frames = match &composite.mode {
-        CompositeMode::Map { iterate_on, .. } => {
-            let items = scope::find(run, row, iterate_on).ok_or(EndReason::NoParameter)?;
-            let items = match large_value::as_reference(&items) {
-                None => items,
-                Some(text) => match run.lists.get(&text) {
-                    Some(items) => items.clone(),
-                    None => return Ok(None),
-                },
-            };
-            let end = map_items::count(items.raw_json()).ok_or(EndReason::NotAList)?;
-            let cursor = map_items::first_cursor(items.raw_json()).ok_or(EndReason::NotAList)?;
+        CompositeMode::Map { .. } => {
+            let request = run.items_request(row).ok_or(EndReason::NoParameter)?;
+            let items = request.inline_list().or_else(|| run.lists.get(&request.digest()));
+            let Some(items) = items.cloned() else { return Ok(None) };
+            let end = json_list::count(items.raw_json()).ok_or(EndReason::NotAList)?;
+            let cursor = json_list::first_cursor(items.raw_json()).ok_or(EndReason::NotAList)?;
             InitialFrames { items, cursor, ..InitialFrames::range(0, end) }
         }
         CompositeMode::Parallel { branches, .. } => InitialFrames::range(0, branches.len() as u32),
@@ -440,10 +443,13 @@ impl RunTurn<'_> {
     }
 
     /// The results of an ended frame: its own values and, in a loop, those of earlier iterations
-    /// that it did not overwrite.
+    /// that it did not overwrite. An item whose failure may be tolerated has none.
     pub(super) fn frame_result(&self, frame: u32) -> ValueView {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
+        if group.failing_items.contains(&row.item) {
+            return ValueView::default();
+        }
         if !self.run.composite(group).is_loop() {
             return row.result.clone();
         }
@@ -493,12 +499,10 @@ impl RunRow {
         }
     }
 
-    /// The list of the map at `row`; None for any other composite.
-    pub fn list_at(&self, row: u32) -> Option<Value> {
-        match &self.composite_at(row)?.mode {
-            CompositeMode::Map { iterate_on, .. } => scope::find(self, row, iterate_on),
-            _ => None,
-        }
+    /// What determines the items of the map at `row`; None for any other node, and if a parameter
+    /// is missing.
+    pub fn items_request(&self, row: u32) -> Option<ItemsRequest> {
+        ItemsRequest::new(self.composite_at(row)?.items()?, |name| scope::find(self, row, name))
     }
 
     /// The frame in which the composite at `row` runs the section that was compiled from `source`.

@@ -1,5 +1,5 @@
-//! Decision requests: a node waits until its `when` is evaluated, its section compiled, or
-//! its approval decided.
+//! Decision requests: a node waits until its `when` is evaluated, its section compiled, its items
+//! computed, or its approval decided.
 //!
 //! All of that happens outside `apply`, so the decision enters the log as a command. A new leader
 //! receives all pending requests again.
@@ -43,7 +43,7 @@ impl RunTurn<'_> {
         self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
 
-    /// Requests the generated section or the list of the composite at `row`.
+    /// Requests the generated section or the items of the composite at `row`.
     pub(super) fn request_content(&mut self, row: u32) {
         self.run.awaiting_content.insert(row);
         self.request_decision(row);
@@ -60,7 +60,7 @@ impl RunTurn<'_> {
 
     /// Applies the decision for a pending request.
     pub fn apply_decision(&mut self, row: u32, decision: NodeDecision) {
-        let is_section = self.run.awaiting_content.contains(&row);
+        let is_content = self.run.awaiting_content.contains(&row);
         self.clear_decision_request(row);
         match decision {
             NodeDecision::Approval(approval) => {
@@ -70,7 +70,7 @@ impl RunTurn<'_> {
                 self.run.approvals.insert(path, approval);
                 self.end_node(row, status, EndReason::ApprovalDecided, NONE);
             }
-            NodeDecision::True | NodeDecision::Section(_) | NodeDecision::List(_) => {
+            NodeDecision::True | NodeDecision::Section(_) | NodeDecision::Items(_) => {
                 self.start_node(row)
             }
             NodeDecision::False => {
@@ -84,8 +84,11 @@ impl RunTurn<'_> {
             NodeDecision::Error(error) => {
                 let path: Arc<str> = self.run.path(row).into();
                 self.run.decision_errors.insert(path, error);
-                let reason =
-                    if is_section { EndReason::SectionError } else { EndReason::ConditionError };
+                let reason = match self.run.composite_at(row).filter(|_| is_content) {
+                    Some(composite) if composite.is_map() => EndReason::ItemsError,
+                    Some(_) => EndReason::SectionError,
+                    None => EndReason::ConditionError,
+                };
                 self.end_node(row, NodeStatus::Failed, reason, NONE);
             }
         }

@@ -14,17 +14,33 @@ use crate::state::run::AgendaItem;
 impl RunTurn<'_> {
     /// Marks a frame as certain to fail.
     pub(super) fn mark_failing(&mut self, frame: u32) {
+        let is_tolerated = self.charge_allowance(frame);
         let row = self.run.frames.get_mut(frame);
         row.flags.set(FrameFlags::FAILED);
         if !self.run.graph.has_fail_fast || row.flags.has(FrameFlags::STOPPED) {
             return;
         }
         let (section, group, remaining) = (row.section, row.group, row.remaining_nodes);
-        if group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast {
+        let fails_fast = group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
+        if fails_fast && !is_tolerated {
             self.halt_group(group);
         } else if remaining > 0 && self.run.graph.graph.fail_fast.binary_search(&section).is_ok() {
             self.halt_frame(frame);
         }
+    }
+
+    /// Counts a failing item against `allow_failures`; true if its map can still succeed.
+    fn charge_allowance(&mut self, frame: u32) -> bool {
+        let (graph, row) = (self.run.graph.clone(), self.run.frames.get(frame));
+        let (group, item) = (row.group, row.item);
+        if group == NONE || self.run.groups.get(group).is_reducer(item) {
+            return false;
+        }
+        let composite = graph.graph.composite(self.run.groups.get(group).composite);
+        let Some(allowance) = composite.allowance() else { return false };
+        let failing = &mut self.run.groups.get_mut(group).failing_items;
+        failing.insert(item);
+        allowance.allows(failing.len())
     }
 
     /// Whether this node must not start, because its run or an enclosing section was stopped.

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use dagmar_common::artifact;
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
+use dagmar_common::limits::FAILED_ITEMS_BYTES_MAX;
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 
@@ -41,19 +43,30 @@ impl RunTurn<'_> {
             // The value has the same type regardless of which items ran.
             merged.is_list = true;
         }
+        let failures_as = graph.graph.composite(composite).allowance();
+        let failures_as = failures_as.map(|allowance| Arc::from(allowance.failures_as.as_str()));
+        if let Some(name) = &failures_as {
+            names.remove::<Arc<str>>(name);
+        }
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
-        let outputs = names.into_iter().fold(ValueView::default(), |view, (name, merged)| {
+        let mut outputs = names.into_iter().fold(ValueView::default(), |view, (name, merged)| {
             let (source, value) = merged.finish(makes_lists, is_reduced);
             view.with(&name, rank_of(rank, source), value)
         });
+        if is_reduced {
+            let inputs = reducer_inputs(&graph.graph, &outputs);
+            if !list_names(&inputs).is_empty() {
+                return self.reduce(group, &outputs, inputs);
+            }
+        }
         let row = self.run.groups.get_mut(group);
-        if is_reduced && !list_names(&outputs).is_empty() {
-            return self.reduce(group, outputs);
+        if let Some(name) = &failures_as {
+            outputs = outputs.with(name, rank_of(rank, OutputSource::File), row.failure_list());
         }
         row.outputs = outputs.clone();
-        let (status, reason) = row.final_status();
+        let (status, reason) = self.run.final_status(self.run.groups.get(group));
         self.publish_outputs(node, outputs);
         self.end_group(group, status, reason);
     }
@@ -65,20 +78,36 @@ impl RunTurn<'_> {
     }
 
     /// Opens one more frame, in which the reducer gets the lists. Its results replace them.
-    fn reduce(&mut self, group: u32, lists: ValueView) {
+    fn reduce(&mut self, group: u32, lists: &ValueView, inputs: ValueView) {
         let row = self.run.groups.get_mut(group);
         lists.for_each(&mut |name, rank, value| {
             let is_list = output_source_of(rank) == OutputSource::File;
             let merged = MergedValue { values: String::new(), last: value.clone(), is_list };
             row.merge.names.insert(name.clone(), merged);
         });
-        row.inputs = lists;
+        row.inputs = inputs;
         row.is_reducing = true;
         row.phase = Phase::Running;
         row.is_opening = true;
         self.add_frame(group);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
     }
+}
+
+/// The merged values without the failed items of nested maps, which are not results to reduce.
+fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
+    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
+    let excluded: Vec<&str> = allowances.map(|allowance| allowance.failures_as.as_str()).collect();
+    if excluded.is_empty() {
+        return merged.clone();
+    }
+    let mut inputs = ValueView::default();
+    merged.for_each(&mut |name, rank, value| {
+        if !excluded.contains(&&**name) {
+            inputs = inputs.with(name, rank, value.clone());
+        }
+    });
+    inputs
 }
 
 /// The names under which merged values have lists with at least one item.
@@ -93,6 +122,21 @@ pub(crate) fn list_names(merged: &ValueView) -> Vec<Arc<str>> {
 }
 
 impl GroupRow {
+    /// The value of `failures_as`.
+    fn failure_list(&self) -> Value {
+        let mut entries = String::new();
+        for index in &self.failing_items {
+            if entries.len() >= FAILED_ITEMS_BYTES_MAX {
+                break;
+            }
+            let item = self.displayed_item(*index);
+            let item = item.as_ref().map_or("null", Value::raw_json);
+            let separator = if entries.is_empty() { "" } else { ", " };
+            entries += &format!("{separator}{{\"index\": {index}, \"item\": {item}}}");
+        }
+        Value::from_raw_json(format!("[{entries}]"))
+    }
+
     fn merge_next(&mut self, makes_lists: bool) {
         let item = self.merge.next.max(self.first);
         let Some(range) = self.range_starting_at(item) else {

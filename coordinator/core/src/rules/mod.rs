@@ -9,7 +9,6 @@ mod finalizers;
 pub(crate) mod frame;
 pub(crate) mod join;
 pub(crate) mod lease_expiry;
-pub(crate) mod map_items;
 pub(crate) mod merge;
 pub(crate) mod node_end;
 pub(crate) mod retry_step;

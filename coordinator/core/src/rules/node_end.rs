@@ -27,7 +27,10 @@ impl RunTurn<'_> {
         node.at = self.entry.index.0;
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
-        let has_error = matches!(reason, EndReason::ConditionError | EndReason::SectionError);
+        let has_error = matches!(
+            reason,
+            EndReason::ConditionError | EndReason::SectionError | EndReason::ItemsError
+        );
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);

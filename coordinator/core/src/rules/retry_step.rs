@@ -201,7 +201,12 @@ impl RunTurn<'_> {
             _ => false,
         });
         if !has_failed {
-            self.run.frames.get_mut(frame).flags.clear(FrameFlags::FAILED);
+            let frame = self.run.frames.get_mut(frame);
+            frame.flags.clear(FrameFlags::FAILED);
+            let (group, item) = (frame.group, frame.item);
+            if group != NONE {
+                self.run.groups.get_mut(group).failing_items.remove(&item);
+            }
         }
         self.replay_edges(frame, &downstream);
         self.run_node(row);
@@ -240,6 +245,7 @@ impl RunTurn<'_> {
         (range.count, range.result) = (0, ValueView::default());
         row.ended -= 1;
         row.failed -= u32::from(has_failed);
+        row.failing_items.remove(&item);
         row.retried.push(item);
         if !std::mem::replace(&mut row.is_opening, true) {
             self.run.agenda.push(AgendaItem::OpenFrames { group });

@@ -1,11 +1,12 @@
 //! Steps that reuse the result of an earlier generation, and so end without a trial.
 
 use dagmar_common::graph::NodeKind;
+use dagmar_common::json_list;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::scope::ValueView;
 
-use crate::rules::{RunTurn, map_items};
+use crate::rules::RunTurn;
 use crate::state::composite::ItemRange;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 
@@ -41,7 +42,7 @@ impl RunTurn<'_> {
         let (section, steps) = (row.body, self.run.graph.step_counts[row.body.0 as usize]);
         let (mut cursor, list) = (row.cursor, row.items.clone());
         for _ in 0..count {
-            let Some((.., next_cursor)) = map_items::next(list.raw_json(), cursor) else {
+            let Some((.., next_cursor)) = json_list::next(list.raw_json(), cursor) else {
                 return false;
             };
             cursor = next_cursor;

@@ -1,12 +1,13 @@
 //! The row of a running composite: a cursor over its frames, and records of the ended ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::ids::{CompositeNo, SectionNo};
 use dagmar_common::record::NodeCounts;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
+use dagmar_common::{json_list, map_items};
 
 use super::cow_table::{Column, Freeze};
 use super::node::NONE;
@@ -23,6 +24,7 @@ pub(crate) struct GroupRow {
     /// Map: the list; the text of item `next` starts at `cursor`. Conditional: the value that chose
     /// the branch.
     pub items: Value,
+    pub item_cursors: ItemCursors,
     /// The arguments of a nested section, or the inputs of a reducer.
     pub inputs: ValueView,
     /// `NONE`: the composite was truncated, and opens no more frames.
@@ -39,6 +41,8 @@ pub(crate) struct GroupRow {
     pub ended: u32,
     pub failed: u32,
     pub cancelled: u32,
+    /// The items that have failed or are certain to; only for a map with `allow_failures`.
+    pub failing_items: BTreeSet<u32>,
     pub phase: Phase,
     /// An `Open` item is on the agenda.
     pub is_opening: bool,
@@ -67,6 +71,11 @@ pub(crate) struct GroupRow {
 /// only once. Built when the first item starts, and never stored.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ItemsScope(pub OnceLock<Arc<Scope>>);
+
+/// Where each item of a map starts in its list. Built when an item is first looked up by its
+/// number, usually because it has failed, and never stored.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ItemCursors(OnceLock<Arc<[u32]>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -128,12 +137,30 @@ impl GroupRow {
 
     /// The number of frames that have succeeded, excluding a reducer's frame.
     pub fn succeeded_frame_count(&self) -> u32 {
-        self.ended.saturating_sub(self.failed + self.cancelled).min(self.frame_count())
+        if self.is_reducing {
+            self.frame_count() - self.failed_frame_count()
+        } else {
+            self.ended.saturating_sub(self.failed + self.cancelled).min(self.frame_count())
+        }
     }
 
     /// The number of frames that have failed, excluding a reducer's frame.
     pub fn failed_frame_count(&self) -> u32 {
-        if self.is_reducing { 0 } else { self.failed }
+        if self.is_reducing { self.failing_items.len() as u32 } else { self.failed }
+    }
+
+    /// Start and end of an item in the list of a map.
+    pub fn item_span(&self, item: u32) -> Option<(u32, u32)> {
+        let list = self.items.raw_json();
+        let cursors = self.item_cursors.0.get_or_init(|| json_list::cursors(list).collect());
+        json_list::next(list, *cursors.get(item as usize)?).map(|(start, end, _)| (start, end))
+    }
+
+    /// An item of a map as users see it.
+    pub fn displayed_item(&self, item: u32) -> Option<Value> {
+        let (start, end) = self.item_span(item)?;
+        let text = &self.items.raw_json()[start as usize..end as usize];
+        Some(map_items::with_names(&Value::from_raw_json(text)))
     }
 
     /// Whether this is the frame in which the reducer of a map runs.

@@ -105,6 +105,10 @@ pub(crate) enum EndReason {
     SectionError,
     /// A user approved or rejected the node.
     ApprovalDecided,
+    /// The items of a map could not be computed.
+    ItemsError,
+    /// A map has succeeded although some of its items failed.
+    FailuresAllowed,
 }
 
 impl EndReason {

@@ -82,7 +82,7 @@ pub(crate) struct RunRow {
     pub awaiting_approval: BTreeSet<u32>,
     /// The decisions on approvals, by the path of their step.
     pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
-    /// Lists that maps iterate over, loaded from the catalog, by digest.
+    /// The items that the leader has computed for maps, by the digest of their request.
     pub lists: BTreeMap<Digest, Value>,
     /// Errors from evaluating a condition or compiling a section, by step path.
     pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,

@@ -13,7 +13,9 @@ use crate::command::StagedPart;
 use crate::effect::{Refusal, Reply};
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::ArchivedRunSummary;
-use crate::state::composite::{GroupRow, ItemRange, ItemsScope, MergeState, MergedValue, Phase};
+use crate::state::composite::{
+    GroupRow, ItemCursors, ItemRange, ItemsScope, MergeState, MergedValue, Phase,
+};
 use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
@@ -70,6 +72,8 @@ numbered!(EndReason {
     FinalizerTimeout = 18,
     SectionError = 19,
     ApprovalDecided = 20,
+    ItemsError = 21,
+    FailuresAllowed = 22,
 });
 
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });
@@ -148,7 +152,18 @@ fields!(GroupRow {
     inputs,
     is_reducing,
     retried,
+    failing_items,
+    item_cursors,
 });
+/// Not stored: it is rebuilt from the list.
+impl Pack for ItemCursors {
+    fn pack(&self, _: &mut Writer<'_>) {}
+
+    fn unpack(_: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(ItemCursors::default())
+    }
+}
+
 /// Not stored: it is rebuilt from the other rows.
 impl Pack for ItemsScope {
     fn pack(&self, _: &mut Writer<'_>) {}

@@ -1,12 +1,14 @@
 //! Builder for test graphs: steps by name, with `next`, `on_failure` and `needs`.
 
 use dagmar_common::graph::{
-    Backoff, Branch, Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees,
-    FinalizerKind, Function, Graph, NodeKind, Placement, Resources, Return, SecretSource,
-    SectionArgument, SectionBuilder, Task, TaskCommand, VerifyError,
+    Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
+    ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
+    NodeKind, Placement, Resources, Return, SecretSource, SectionArgument, SectionBuilder, Task,
+    TaskCommand, VerifyError,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
+use dagmar_common::value::Value;
 
 #[derive(Clone, Debug)]
 pub struct Step {
@@ -34,7 +36,8 @@ pub enum StepKind {
     Stub,
     Approval,
     Map {
-        iterate_on: String,
+        items: MapItems,
+        allowance: Option<FailureAllowance>,
         max_parallel: Option<u32>,
         body: Vec<Step>,
         fail_fast: bool,
@@ -90,11 +93,12 @@ pub fn stub(name: &str) -> Step {
 
 /// A map whose body sees each item as `x` and its index as `i`.
 pub fn map(name: &str, on: &str, body: &[Step]) -> Step {
-    let (on, parallel, body) = (on.to_owned(), None, body.to_vec());
+    let (parallel, body) = (None, body.to_vec());
     step(
         name,
         StepKind::Map {
-            iterate_on: on,
+            items: MapItems::of(on, "x"),
+            allowance: None,
             max_parallel: parallel,
             body,
             fail_fast: false,
@@ -236,6 +240,37 @@ impl Step {
         self
     }
 
+    /// Makes the map a matrix of its list, as `a`, and of `[5, 6]`, as `b`.
+    pub fn with_matrix(mut self) -> Self {
+        if let StepKind::Map { items, .. } = &mut self.kind
+            && let ItemSource::Parameter(list) = items.source.clone()
+        {
+            items.source = ItemSource::Matrix(vec![
+                Dimension { key: "a".into(), values: DimensionValues::Parameter(list) },
+                Dimension {
+                    key: "b".into(),
+                    values: DimensionValues::List(Value::infer("[5, 6]")),
+                },
+            ]);
+        }
+        self
+    }
+
+    pub fn batch(mut self, size: u32) -> Self {
+        if let StepKind::Map { items, .. } = &mut self.kind {
+            items.batch = Some(size);
+        }
+        self
+    }
+
+    /// The failed items of the map become the parameter `failed`. None allows all.
+    pub fn allow_failures(mut self, max: Option<u32>) -> Self {
+        if let StepKind::Map { allowance, .. } = &mut self.kind {
+            *allowance = Some(FailureAllowance { max, failures_as: "failed".into() });
+        }
+        self
+    }
+
     pub fn max_parallel(mut self, count: u32) -> Self {
         if let StepKind::Map { max_parallel: parallel, .. } = &mut self.kind {
             *parallel = Some(count);
@@ -333,13 +368,13 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             graph.tasks.push(task);
             NodeKind::Task(TaskNo(graph.tasks.len() as u32 - 1))
         }
-        StepKind::Map { iterate_on: on, max_parallel: parallel, body, fail_fast, is_reduced } => {
+        StepKind::Map { items, allowance, max_parallel: parallel, body, fail_fast, is_reduced } => {
             let body = add_section(graph, body);
             let reducer = is_reduced.then(|| add_section(graph, &[task("reducer")]));
             let mode = CompositeMode::Map {
                 body,
-                iterate_on: on.clone(),
-                iterate_as: "x".into(),
+                items: items.clone(),
+                allowance: allowance.clone(),
                 index_as: Some("i".into()),
                 max_parallel: *parallel,
                 reducer,

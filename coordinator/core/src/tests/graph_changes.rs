@@ -22,6 +22,7 @@ fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
     };
     let external = ExternalChanges {
         parameters: Default::default(),
+        item_edit: &|_| None,
         reads_list: &|_, _| true,
         changed_files: &|_, _| Vec::new(),
         has_stand_ins: true,

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::data::{FileContent, FileLocation, TreeRef};
+use dagmar_common::error::Error;
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{
     Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term, WorkerId,
@@ -11,6 +14,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, Outcome, OutputSource, OutputValue, ReturnedLease,
     StartTrial, TrialStatus,
 };
+use dagmar_common::map_items::{FileVisitor, ItemCatalog, ItemsError};
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -394,17 +398,38 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             evaluate_condition(when, parameters, states, *has_failed)
         }
         DecisionKind::Approval { .. } => unreachable!("a user decides approvals"),
-        DecisionKind::List { text } => {
-            let list = sections.keys().find(|list| Digest::of(list.as_bytes()) == *text);
-            let list = list.expect("a list that the test knows");
-            NodeDecision::List(Payload::Inline(list.clone().into_bytes()))
-        }
+        DecisionKind::Items(request) => match request.compute(&TestCatalog(sections)) {
+            Ok(list) => NodeDecision::Items(Payload::Inline(list.into_bytes())),
+            Err(error) => NodeDecision::Error(error.to_string().into()),
+        },
         DecisionKind::Section { value, .. } => match sections.get(&value.unquoted()) {
             Some(section) => NodeDecision::Section(graph::encode(section)),
             None => NodeDecision::Error("this is no section".into()),
         },
     };
     Command::Decided { run: *run, node: *node, ticket: *ticket, decision }
+}
+
+/// The names of the sections are its large values. Each directory has the files `0.txt`, `1.txt`
+/// and so on.
+struct TestCatalog<'a>(&'a BTreeMap<String, Graph>);
+
+impl ItemCatalog for TestCatalog<'_> {
+    fn large_value(&self, text: Digest) -> Result<String, Error> {
+        let list = self.0.keys().find(|list| Digest::of(list.as_bytes()) == text);
+        Ok(list.expect("a list that the test knows").clone())
+    }
+
+    fn for_each_file(
+        &self,
+        tree: &TreeRef,
+        _: &PathPattern,
+        visit: &mut FileVisitor<'_>,
+    ) -> Result<(), ItemsError> {
+        let location = FileLocation::Blob;
+        let content = FileContent { hash: tree.hash, size: 1, is_executable: false, location };
+        (0..tree.files).try_for_each(|number| visit(format!("{number}.txt").as_ref(), &content))
+    }
 }
 
 fn evaluate_condition(

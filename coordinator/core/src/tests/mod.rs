@@ -14,6 +14,7 @@ mod joins;
 mod leases;
 mod locality;
 mod lost_after;
+mod maps;
 mod memory;
 mod model;
 mod mutexes;

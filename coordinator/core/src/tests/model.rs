@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, SectionArgument,
+    Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Graph, ItemSource,
+    MapItems, NodeKind, Section, SectionArgument,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus::{self, Failed, Skipped, Succeeded};
 use dagmar_common::value::Value;
+use serde_json::{Value as Json, json};
 
 /// Each written value, and whether a map collects it into a list.
 pub type Values = BTreeMap<String, (String, bool)>;
@@ -217,27 +219,34 @@ impl Model<'_> {
         inputs: &BTreeMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
-        let CompositeMode::Map { body, iterate_on, iterate_as, index_as, reducer, .. } = mode
+        let CompositeMode::Map { body, items: spec, index_as, reducer, allowance, .. } = mode
         else {
             unreachable!("the caller checked the mode")
         };
-        let list = inputs.get(iterate_on).map(|text| Value::from_raw_json(text.as_str()).to_json());
-        let Some(serde_json::Value::Array(items)) = list else { return (Failed, Values::new()) };
-        let (mut all_succeed, mut merged) = (true, BTreeMap::<String, (Vec<String>, bool)>::new());
+        let Some(items) = map_items(spec, inputs) else { return (Failed, Values::new()) };
+        let (mut failed, mut merged) = (Vec::new(), BTreeMap::<String, (Vec<String>, bool)>::new());
         for (index, item) in items.iter().enumerate() {
             let mut own = inputs.clone();
-            own.insert(iterate_as.clone(), Value::from_json(item).raw_json().into());
+            if matches!(spec.source, ItemSource::Matrix(_)) {
+                let fields = item.as_object().into_iter().flatten();
+                own.extend(fields.map(|(key, value)| (key.clone(), text_of(value))));
+            }
+            own.extend(spec.iterate_as.clone().map(|name| (name, text_of(item))));
             own.extend(index_as.clone().map(|name| (name, index.to_string())));
             let item_indices = append_index(indices, index as u32);
             let (succeeds, outputs) = self.run_frame(*body, &own, &item_indices);
-            all_succeed &= succeeds;
+            if !succeeds {
+                failed.push(json!({ "index": index, "item": item }));
+                continue;
+            }
             for (name, (value, is_list)) in outputs {
                 let slot = merged.entry(name).or_default();
                 slot.0.push(value);
                 slot.1 |= is_list;
             }
         }
-        if !all_succeed {
+        let allowed = allowance.as_ref().map_or(0, |allowance| allowance.max.unwrap_or(u32::MAX));
+        if failed.len() > allowed as usize {
             return (Failed, Values::new());
         }
         let written = merged.into_iter().map(|(name, (values, is_list))| {
@@ -249,10 +258,12 @@ impl Model<'_> {
             (name, (value, is_list))
         });
         let mut written: Values = written.collect();
-        let has_lists = written.values().any(|(_, is_list)| *is_list);
+        let mut results = written.clone();
+        results.remove("failed");
+        let has_lists = results.values().any(|(_, is_list)| *is_list);
         if let Some(reducer) = reducer.filter(|_| has_lists) {
             let mut own = inputs.clone();
-            own.extend(without_list_flags(&written));
+            own.extend(without_list_flags(&results));
             let (succeeds, outputs) =
                 self.run_frame(reducer, &own, &append_index(indices, items.len() as u32));
             if !succeeds {
@@ -260,8 +271,44 @@ impl Model<'_> {
             }
             merge(&mut written, outputs);
         }
+        if let Some(allowance) = allowance {
+            written.insert(allowance.failures_as.clone(), (text_of(&failed.into()), true));
+        }
         (Succeeded, written)
     }
+}
+
+/// None if a parameter is missing or not a list.
+fn map_items(spec: &MapItems, inputs: &BTreeMap<String, String>) -> Option<Vec<Json>> {
+    let parse = |text: &str| serde_json::from_str::<Vec<Json>>(text).ok();
+    let items = match &spec.source {
+        ItemSource::Parameter(name) => parse(inputs.get(name)?)?,
+        ItemSource::Matrix(dimensions) => {
+            let mut combinations = vec![json!({})];
+            for Dimension { key, values } in dimensions {
+                let values = match values {
+                    DimensionValues::Parameter(name) => parse(inputs.get(name)?)?,
+                    DimensionValues::List(list) => parse(list.raw_json())?,
+                };
+                for combination in std::mem::take(&mut combinations) {
+                    for value in &values {
+                        let mut extended = combination.clone();
+                        extended[key] = value.clone();
+                        combinations.push(extended);
+                    }
+                }
+            }
+            combinations
+        }
+    };
+    Some(match spec.batch {
+        Some(size) => items.chunks(size as usize).map(Json::from).collect(),
+        None => items,
+    })
+}
+
+fn text_of(json: &Json) -> String {
+    Value::from_json(json).raw_json().to_owned()
 }
 
 fn append_index(indices: &[u32], index: u32) -> Vec<u32> {

@@ -98,6 +98,10 @@ fn random_step(rng: &mut Rng, name: &str, depth: u32) -> Step {
         2 | 3 if depth < 2 => {
             let list = ["xs", "ys", "none", "absent", "out1"][rng.below(5) as usize];
             let step = map(name, list, &random_steps(rng, depth + 1));
+            let step = if rng.chance(15) { step.with_matrix() } else { step };
+            let step = if rng.chance(20) { step.batch(2) } else { step };
+            let max = [Some(1), None][rng.below(2) as usize];
+            let step = if rng.chance(40) { step.allow_failures(max) } else { step };
             let step = if rng.chance(30) { step.with_reducer() } else { step };
             if rng.chance(30) { step.max_parallel(1 + rng.below(2) as u32) } else { step }
         }
@@ -316,7 +320,7 @@ fn check_parameters(harness: &Harness, record: &NodeRecord, seed: u64) {
     let Some(inputs) = harness.inputs.get(&*record.path) else { return };
     let is_omitted = |name: &str| {
         let initial = PARAMETERS.iter().any(|(parameter, _)| *parameter == name);
-        initial || name == "x" || name == "i"
+        initial || ["x", "i", "a", "b"].contains(&name)
     };
     for attempt in &record.attempts {
         let reported: BTreeMap<&str, &str> =

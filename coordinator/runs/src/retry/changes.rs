@@ -4,14 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, Task};
+use dagmar_common::graph::{Graph, MapItems, Task};
 use dagmar_common::ids::Digest;
+use dagmar_common::json_list;
+use dagmar_common::map_items::{self, ItemsRequest};
 use dagmar_common::record::Submission;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamArtifacts};
+use dagmar_storage::{
+    BlobSource, InputComparison, InputContext, InputFingerprints, StoredItems, UpstreamArtifacts,
+};
 
 use super::plan;
 use crate::archive::Archive;
@@ -44,8 +48,12 @@ pub(crate) fn find(
 ) -> Result<GraphChanges, Error> {
     let ([recorded, graph], record) = (graphs, &archive.manifest.record);
     let written = || written_values(archive);
+    let parameters: [BTreeMap<_, _>; 2] = [&record.initial_parameters, &submission.parameters]
+        .map(|values| values.iter().cloned().collect());
+    let item_edit = |items: &MapItems| item_edit(items, &parameters, backend);
     let definitions = ExternalChanges {
-        parameters: changed_parameters([&record.initial_parameters, &submission.parameters]),
+        parameters: changed_parameters(&parameters),
+        item_edit: &item_edit,
         reads_list: &|_, _| true,
         changed_files: &|_, _| Vec::new(),
         has_stand_ins: scope == InvalidationScope::NewRun,
@@ -116,17 +124,29 @@ pub(crate) fn find(
     Ok(GraphChanges::between(recorded, graph, &external))
 }
 
-/// The parameters that differ between two runs, with the edits of those that are lists.
-fn changed_parameters(sides: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Option<ListEdit>> {
-    let [old, new] = sides.map(|values| values.iter().cloned().collect::<BTreeMap<_, _>>());
-    let items = |list: &Value| -> Option<Vec<String>> {
-        Some(list.to_json().as_array()?.iter().map(ToString::to_string).collect())
+/// The parameters that differ between two runs. Where their data is stored does not count.
+fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
+    let differs = |name: &&Arc<str>| {
+        old.get(*name).map(map_items::identity) != new.get(*name).map(map_items::identity)
     };
-    let edit =
-        |name: &str| Some(ListEdit::between(&items(old.get(name)?)?, &items(new.get(name)?)?));
-    let names: BTreeSet<&Arc<str>> = old.keys().chain(new.keys()).collect();
-    let names = names.into_iter().filter(|name| old.get(*name) != new.get(*name));
-    names.map(|name| (name.clone(), edit(name))).collect()
+    old.keys().chain(new.keys()).filter(differs).cloned().collect()
+}
+
+/// Compares the items that a map has with the parameters of two runs. If they cannot be computed,
+/// no item keeps its result.
+fn item_edit(
+    items: &MapItems,
+    [old, new]: &[BTreeMap<Arc<str>, Value>; 2],
+    blobs: &dyn BlobSource,
+) -> Option<ListEdit> {
+    let hashes = |values: &BTreeMap<Arc<str>, Value>| -> Option<Vec<Digest>> {
+        let request = ItemsRequest::new(items, |name| values.get(name).cloned())?;
+        let list = request.compute(&StoredItems(blobs)).ok()?;
+        let items =
+            json_list::items(&list).map(|it| map_items::identity(&Value::from_raw_json(it)));
+        Some(items.map(|item| Digest::of(item.raw_json().as_bytes())).collect())
+    };
+    Some(ListEdit::between(&hashes(old)?, &hashes(new)?))
 }
 
 /// The tasks that were running at a time, by path.

@@ -198,7 +198,13 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
             let message = format!("{run} has succeeded, and nothing has changed since");
-            Error::new(Code::NothingToRetry, message)
+            let mut error = Error::new(Code::NothingToRetry, message);
+            if record.counts.failed > 0 {
+                error = error.with_help(format!(
+                    "dagmar retry {run} --all-failed    reruns handled and allowed failures"
+                ));
+            }
+            error
                 .with_help(select)
                 .with_help(format!("dagmar run --from {run}    starts a new run"))
         }

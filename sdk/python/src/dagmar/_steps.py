@@ -10,9 +10,10 @@ from dagmar import _locations
 from dagmar._errors import PipelineError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from datetime import timedelta
     from os import PathLike
-    from typing import Generic, TypeVar
+    from typing import Generic, Literal, TypeVar
 
     from typing_extensions import ParamSpec, Unpack
 
@@ -448,7 +449,11 @@ class Parallel(Step):
 
 
 class Map(Step):
-    """Runs a branch once for each item of a list."""
+    """Runs a branch once for each item of a list, file of a directory or combination of a matrix.
+
+    Pass either `iterate_on` or `matrix`. Each value of `matrix` is a list, or a parameter such as
+    `"$rates"`.
+    """
 
     kind = "map"
     options = CompositeOptions
@@ -457,9 +462,14 @@ class Map(Step):
         self,
         name: str,
         branch: Body,
-        iterate_on: str,
-        iterate_as: str,
+        iterate_on: str | None = None,
+        iterate_as: str | None = None,
         *,
+        matrix: Mapping[str, str | Iterable[Any]] | None = None,
+        glob: str | None = None,
+        batch: int | None = None,
+        allow_failures: int | Literal["all"] | None = None,
+        failures_as: str | None = None,
         reducer: str | Function | None = None,
         index_as: str | None = None,
         max_parallel: int | None = None,
@@ -468,8 +478,23 @@ class Map(Step):
         super().__init__(name, **options)
         if reducer is not None and not isinstance(reducer, str):
             reducer = _locations.import_path(reducer).replace("builtins:", "")
-        own = {"reducer": reducer, "index_as": index_as, "max_parallel": max_parallel}
-        self.keys.update(iterate_on=iterate_on, iterate_as=iterate_as)
+        if matrix is not None:
+            matrix = {
+                key: values if isinstance(values, str) else list(values)
+                for key, values in matrix.items()
+            }
+        own = {
+            "iterate_on": iterate_on,
+            "iterate_as": iterate_as,
+            "matrix": matrix,
+            "glob": glob,
+            "batch": batch,
+            "allow_failures": allow_failures,
+            "failures_as": failures_as,
+            "reducer": reducer,
+            "index_as": index_as,
+            "max_parallel": max_parallel,
+        }
         self.keys.update({key: value for key, value in own.items() if value is not None})
         self.branch = branch
 

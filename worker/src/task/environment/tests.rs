@@ -113,7 +113,7 @@ fn in_map(fence: u64, map: &Arc<Scope>, own: (&str, &str)) -> StartTrial {
     let written = ValueView::default().with(&own.0.into(), 0, Value::text(own.1));
     let mut trial = start(fence, "true");
     trial.scope = Scope { overlay: written, base: Some(item) };
-    trial.name.maps = [MapNames { list: "names".into(), item: "name".into() }].into();
+    trial.name.maps = [MapNames { lists: vec!["names".into()], items: vec!["name".into()] }].into();
     trial
 }
 
@@ -251,7 +251,7 @@ fn reserved_variables_are_never_inherited() {
             .on_cluster(true);
     let mut trial = start(1, "true");
     trial.name.indices = [1].into();
-    trial.name.maps = [MapNames { list: "all".into(), item: "x".into() }].into();
+    trial.name.maps = [MapNames { lists: vec!["all".into()], items: vec!["x".into()] }].into();
     let item = Scope { base: Some(Arc::default()), ..scope("x", 5) };
     trial.scope = Scope { overlay: ValueView::default(), base: Some(Arc::new(item)) };
     let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();

@@ -450,10 +450,43 @@ pub const MAP: Keys = Keys {
         key(
             "iterate_on",
             Text,
-            "The parameter that holds the list. It can be the output of an upstream step.",
+            "The parameter that holds the list, or a directory whose files are the items. It can \
+             be the output of an upstream step. Required unless there is a `matrix`.",
+        ),
+        key(
+            "matrix",
+            Named(&Either(&[List(&Any), Text])),
+            "A grid search: one item for each combination of the values, with the first key \
+             varying slowest. Each value is a list, or a parameter such as `$rates` that holds a \
+             list or a directory. The steps receive each key as a parameter.",
+        ),
+        key(
+            "iterate_as",
+            Text,
+            "The parameter in which the steps receive their item. Required, except with a `matrix` \
+             without `batch`, where it receives the whole combination as an object.",
+        ),
+        key("glob", Text, "Selects the files of a directory by their paths, such as `**/*.jpg`.")
+            .default("all files"),
+        key(
+            "batch",
+            PositiveInteger,
+            "Groups the items: `iterate_as` receives a list of up to this many of them.",
+        ),
+        key(
+            "allow_failures",
+            Either(&[Integer, OneOf(&["all"])]),
+            "The number of items that may fail without failing the map, or `all`. Downstream steps \
+             receive the outputs and artifacts of the successful items.",
         )
-        .required(),
-        key("iterate_as", Text, "The parameter in which the steps receive their item.").required(),
+        .default("none"),
+        key(
+            "failures_as",
+            Text,
+            "With `allow_failures`: the parameter in which downstream steps receive the failed \
+             items, as a list of objects with `index` and `item`.",
+        )
+        .default("`failed_items`"),
         key(
             "index_as",
             Text,
@@ -478,8 +511,8 @@ pub const MAP: Keys = Keys {
     ..Keys::new(
         "map",
         "Map",
-        "Fan-out: runs a group of steps for each item of a list, in parallel. Each output of the \
-         items is collected into a list.",
+        "Fan-out: runs a group of steps for each item of a list, each file of a directory or each \
+         combination of a matrix, in parallel. Each output of the items is collected into a list.",
     )
 };
 

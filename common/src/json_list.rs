@@ -1,23 +1,49 @@
 //! Splitting a JSON list into the texts of its items, by brackets and strings, without parsing.
 
 /// Counts the items; None if the text is not a list.
-pub(crate) fn count(list: &str) -> Option<u32> {
-    let mut cursor = first_cursor(list)?;
-    let mut items = 0;
-    while let Some((_, _, next_cursor)) = next(list, cursor) {
-        items += 1;
-        cursor = next_cursor;
-    }
-    Some(items)
+pub fn count(list: &str) -> Option<u32> {
+    first_cursor(list).map(|_| cursors(list).count() as u32)
+}
+
+/// The texts of the items; none if the text is not a list.
+pub fn items(list: &str) -> impl Iterator<Item = &str> {
+    spans(list).map(|(_, start, end)| &list[start as usize..end as usize])
+}
+
+/// The cursor of each item.
+pub fn cursors(list: &str) -> impl Iterator<Item = u32> {
+    spans(list).map(|(cursor, ..)| cursor)
+}
+
+fn spans(list: &str) -> impl Iterator<Item = (u32, u32, u32)> {
+    let mut cursor = first_cursor(list);
+    std::iter::from_fn(move || {
+        let current = cursor?;
+        let (start, end, next_cursor) = next(list, current)?;
+        cursor = Some(next_cursor);
+        Some((current, start, end))
+    })
+}
+
+/// The texts of the values of a JSON object, in order.
+pub fn field_values(object: &str) -> impl Iterator<Item = &str> {
+    let mut cursor = 1;
+    std::iter::from_fn(move || {
+        let key = cursor + object.get(cursor..)?.find('"')?;
+        let after_colon = string_end(object.as_bytes(), key) + 2;
+        let (start, end, next_cursor) = next(object, after_colon as u32)?;
+        cursor = next_cursor as usize;
+        object.get(start as usize..end as usize)
+    })
 }
 
 /// The cursor of the first item.
-pub(crate) fn first_cursor(list: &str) -> Option<u32> {
+pub fn first_cursor(list: &str) -> Option<u32> {
     list.starts_with('[').then_some(1)
 }
 
 /// Start and end of the item at `cursor`, and the next cursor; None at the end of the list.
-pub(crate) fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
+pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
     let bytes = list.as_bytes();
     let mut position = cursor as usize;
     while bytes.get(position) == Some(&b' ') {
@@ -30,8 +56,8 @@ pub(crate) fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
             b'"' => position = string_end(bytes, position),
             b'[' | b'{' => depth += 1,
             b']' | b'}' if depth > 0 => depth -= 1,
-            b']' if position == start => return None,
-            b']' => return Some((start as u32, position as u32, position as u32)),
+            b']' | b'}' if position == start => return None,
+            b']' | b'}' => return Some((start as u32, position as u32, position as u32)),
             b',' if depth == 0 => {
                 return Some((start as u32, position as u32, position as u32 + 1));
             }
@@ -40,15 +66,6 @@ pub(crate) fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
         position += 1;
     }
     None
-}
-
-/// Start and end of the item with this number.
-pub(crate) fn nth(list: &str, number: u32) -> Option<(u32, u32)> {
-    let mut cursor = first_cursor(list)?;
-    for _ in 0..number {
-        cursor = next(list, cursor)?.2;
-    }
-    next(list, cursor).map(|(start, end, _)| (start, end))
 }
 
 /// Finds the closing quote of the string that starts at `position`.
@@ -71,18 +88,16 @@ mod tests {
 
     #[track_caller]
     fn check(list: &str, expected: &[&str]) {
-        let mut cursor = first_cursor(list).expect("a list");
-        let mut items = Vec::new();
-        while let Some((start, end, next_cursor)) = next(list, cursor) {
-            items.push(&list[start as usize..end as usize]);
-            cursor = next_cursor;
-        }
-        assert_eq!(items, expected);
+        assert_eq!(items(list).collect::<Vec<_>>(), expected);
         assert_eq!(count(list), Some(expected.len() as u32));
-        let last = expected.len() as u32;
-        let nth =
-            |number| nth(list, number).map(|(start, end)| &list[start as usize..end as usize]);
-        assert_eq!((0..=last).map_while(nth).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn objects_are_split_into_their_values() {
+        let object = r#"{"a": 1.10, "b\": ,": {"c": [1, 2]}, "d": "}"}"#;
+        let values: Vec<_> = field_values(object).collect();
+        assert_eq!(values, ["1.10", r#"{"c": [1, 2]}"#, r#""}""#]);
+        assert_eq!(field_values("{}").count(), 0);
     }
 
     #[test]

@@ -1,0 +1,148 @@
+//! The keys of a map that define its items, and how many of them may fail.
+
+use std::collections::HashMap;
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::graph::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
+
+use super::composite::{CompositeReader, read_parameter_name};
+use super::field_reader::{Field, Fields, describe_value};
+use super::parameter::check_parameter_name;
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::Spanned;
+use crate::yaml::{View, to_value};
+
+/// The parameters that a map reads.
+type Sources<'t> = Vec<Spanned<&'t str>>;
+
+pub(super) fn read<'t>(
+    map: &CompositeReader<'_, 't>,
+    report: &mut Report<'_>,
+) -> Option<(MapItems, Sources<'t>)> {
+    let (fields, mut sources) = (map.fields, Vec::new());
+    let (matrix, batch) = (fields.get("matrix"), fields.get("batch"));
+    let source = match (matrix, fields.get("iterate_on")) {
+        (Some(matrix), Some(list)) => {
+            let message = "`iterate_on` and `matrix` cannot be combined";
+            report
+                .error(DiagnosticCode::SynonymousKeys, matrix.key.span, message)
+                .note(list.key.span, "`iterate_on` is set here")
+                .help("make the list a key of the matrix");
+            None
+        }
+        (Some(matrix), None) => read_matrix(matrix, &mut sources, report).map(ItemSource::Matrix),
+        (None, _) => {
+            let name = map.required("iterate_on", report);
+            let name = name.and_then(|field| read_parameter_name(field, report));
+            sources.extend(name);
+            name.map(|name| ItemSource::Parameter(name.value.to_owned()))
+        }
+    };
+    let iterate_as = if matrix.is_some() && batch.is_none() {
+        fields.get("iterate_as")
+    } else {
+        map.required("iterate_as", report)
+    };
+    let iterate_as = iterate_as.and_then(|field| read_parameter_name(field, report));
+    let iterate_as = iterate_as.map(|name| name.value.to_owned());
+    let glob = fields.text("glob", report).and_then(|glob| check_glob(glob, report));
+    let batch = batch.and_then(|field| field.unsigned(1, u32::MAX.into(), report));
+    let batch = batch.map(|size| size as u32);
+    // After an error in one of the optional keys, the errors in the branch are still reported.
+    Some((MapItems { source: source?, glob, batch, iterate_as }, sources))
+}
+
+fn read_matrix<'t>(
+    matrix: Field<'t>,
+    sources: &mut Sources<'t>,
+    report: &mut Report<'_>,
+) -> Option<Vec<Dimension>> {
+    let keys = matrix.map(report)?;
+    if keys.is_empty() {
+        report.error(DiagnosticCode::Empty, matrix.key.span, "`matrix` is empty");
+        return None;
+    }
+    let dimensions = keys.iter().map(|(key, value)| {
+        let is_name = check_parameter_name(key, report);
+        let values = read_values(Field { key, value }, sources, report)?;
+        is_name.then(|| Dimension { key: key.value.to_owned(), values })
+    });
+    // All keys are read, so that all errors are reported.
+    dimensions.collect::<Vec<_>>().into_iter().collect()
+}
+
+fn read_values<'t>(
+    field: Field<'t>,
+    sources: &mut Sources<'t>,
+    report: &mut Report<'_>,
+) -> Option<DimensionValues> {
+    match field.value.view() {
+        View::List(_) => to_value(field.value, report).map(DimensionValues::List),
+        View::Scalar(scalar) if scalar.text.starts_with('$') => {
+            let name = Spanned { value: &scalar.text[1..], span: scalar.span };
+            sources.push(name);
+            check_parameter_name(name, report)
+                .then(|| DimensionValues::Parameter(name.value.to_owned()))
+        }
+        _ => field.reject("a list, or a parameter such as `$rates`", report),
+    }
+}
+
+fn check_glob(glob: Spanned<&str>, report: &mut Report<'_>) -> Option<String> {
+    if let Err(reason) = PathPattern::validate(glob.value) {
+        let message = format!("invalid path pattern `{}`: {reason}", sanitize(glob.value));
+        let help = "use a pattern relative to the directory, such as `*.csv` or `**/*.jpg`";
+        report.error(DiagnosticCode::CatalogPath, glob.span, message).help(help);
+        return None;
+    }
+    Some(glob.value.to_owned())
+}
+
+/// Rejects a name that two keys give to the steps of an item.
+pub(super) fn reject_duplicate_names(fields: &Fields<'_>, report: &mut Report<'_>) {
+    let matrix = fields.get("matrix").and_then(|field| field.value.as_map());
+    let keys = matrix.into_iter().flat_map(|keys| keys.iter());
+    let mut seen: HashMap<_, _> =
+        keys.map(|(key, _)| (key.value, ("a key of `matrix`", key.span))).collect();
+    for (key, owner) in [("iterate_as", "`iterate_as`"), ("index_as", "`index_as`")] {
+        let Some(View::Scalar(name)) = fields.non_empty(key).map(|field| field.value.view()) else {
+            continue;
+        };
+        if let Some((first, span)) = seen.insert(name.text, (owner, name.span)) {
+            let message = format!("{first} and {owner} are both set to `{}`", sanitize(name.text));
+            report
+                .error(DiagnosticCode::Declaration, name.span, message)
+                .note(span, "also used here")
+                .help("rename one of them");
+        }
+    }
+}
+
+pub(super) fn read_allowance(
+    fields: &Fields<'_>,
+    report: &mut Report<'_>,
+) -> Option<FailureAllowance> {
+    let name = fields.get("failures_as");
+    let Some(field) = fields.get("allow_failures") else {
+        if let Some(name) = name.filter(|_| !fields.has_misspelling_of("allow_failures")) {
+            let message = "`failures_as` needs `allow_failures`";
+            let help = "add `allow_failures: all`, or the number of items that may fail";
+            report.error(DiagnosticCode::MissingKey, name.key.span, message).help(help);
+        }
+        return None;
+    };
+    let max = match field.value.view() {
+        View::Invalid => return None,
+        View::Scalar(scalar) if scalar.text == "all" => Some(None),
+        View::Scalar(scalar) => scalar.unsigned().and_then(|max| u32::try_from(max).ok()).map(Some),
+        View::List(_) | View::Map(_) => None,
+    };
+    if max.is_none() {
+        let found = describe_value(field.value);
+        let message = format!("`allow_failures` must be a number of items or `all`, found {found}");
+        report.error(DiagnosticCode::Number, field.span(), message);
+    }
+    let name = name.and_then(|field| read_parameter_name(field, report));
+    let name = name.map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
+    Some(FailureAllowance { max: max?, failures_as: name.to_owned() })
+}

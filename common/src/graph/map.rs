@@ -1,0 +1,177 @@
+//! What a map iterates over, and how many of its items may fail.
+
+use std::collections::HashSet;
+use std::fmt;
+
+use crate::artifact::PathPattern;
+use crate::value::Value;
+use crate::{json_list, parameter};
+
+/// How a map gets its items, and under which names its steps receive them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MapItems {
+    pub source: ItemSource,
+    /// Selects among the files of directories.
+    pub glob: Option<String>,
+    /// Each item is a list of up to this many of the original items.
+    pub batch: Option<u32>,
+    /// Optional only if the keys of a matrix are parameters.
+    pub iterate_as: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ItemSource {
+    /// The parameter that holds a list or a directory.
+    Parameter(String),
+    /// The cross product; the first dimension varies slowest.
+    Matrix(Vec<Dimension>),
+}
+
+/// One key of a matrix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dimension {
+    pub key: String,
+    pub values: DimensionValues,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DimensionValues {
+    /// The parameter that holds a list or a directory.
+    Parameter(String),
+    List(Value),
+}
+
+/// Lets a map succeed although some of its items have failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailureAllowance {
+    /// None: all items may fail.
+    pub max: Option<u32>,
+    /// The output of the map that lists the failed items.
+    pub failures_as: String,
+}
+
+impl MapItems {
+    /// One item for each element of a parameter.
+    pub fn of(iterate_on: &str, iterate_as: &str) -> MapItems {
+        let source = ItemSource::Parameter(iterate_on.to_owned());
+        MapItems { source, glob: None, batch: None, iterate_as: Some(iterate_as.to_owned()) }
+    }
+
+    /// The parameter whose elements are the items, unless anything is done to them.
+    pub fn plain_source(&self) -> Option<&str> {
+        match self {
+            MapItems { source: ItemSource::Parameter(name), glob: None, batch: None, .. } => {
+                Some(name)
+            }
+            _ => None,
+        }
+    }
+
+    /// The parameters that the map reads.
+    pub fn source_names(&self) -> impl Iterator<Item = &str> {
+        let single = match &self.source {
+            ItemSource::Parameter(name) => Some(name.as_str()),
+            ItemSource::Matrix(_) => None,
+        };
+        let dimensions = self.dimensions().iter().filter_map(|dimension| match &dimension.values {
+            DimensionValues::Parameter(name) => Some(name.as_str()),
+            DimensionValues::List(_) => None,
+        });
+        single.into_iter().chain(dimensions)
+    }
+
+    /// The parameters in which steps receive an item and its parts.
+    pub fn item_names(&self) -> impl Iterator<Item = &str> {
+        self.bound_keys().chain(self.iterate_as.as_deref())
+    }
+
+    /// The values of those parameters, as JSON, for the text of one item.
+    pub fn bindings<'a>(&'a self, item: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let whole = self.iterate_as.as_deref().map(|name| (name, item));
+        self.bound_keys().zip(json_list::field_values(item)).chain(whole)
+    }
+
+    /// The keys of the matrix are parameters only if an item is one combination.
+    fn bound_keys(&self) -> impl Iterator<Item = &str> {
+        let dimensions = if self.batch.is_none() { self.dimensions() } else { &[] };
+        dimensions.iter().map(|dimension| dimension.key.as_str())
+    }
+
+    fn dimensions(&self) -> &[Dimension] {
+        match &self.source {
+            ItemSource::Parameter(_) => &[],
+            ItemSource::Matrix(dimensions) => dimensions,
+        }
+    }
+
+    pub(super) fn verify(&self) -> Result<(), &'static str> {
+        let keys = || self.dimensions().iter().map(|dimension| dimension.key.as_str());
+        let mut names = HashSet::new();
+        let is_scalar = |dimension: &Dimension| match &dimension.values {
+            DimensionValues::Parameter(_) => false,
+            DimensionValues::List(list) => !list.raw_json().starts_with('['),
+        };
+        if !self.source_names().chain(keys()).all(parameter::is_name) {
+            Err("invalid parameter name")
+        } else if !keys().chain(self.iterate_as.as_deref()).all(|name| names.insert(name)) {
+            Err("a parameter is given twice")
+        } else if self.item_names().next().is_none() {
+            Err("the items have no name")
+        } else if self.dimensions().iter().any(is_scalar) {
+            Err("a value of the matrix is not a list")
+        } else if self.glob.as_ref().is_some_and(|glob| PathPattern::validate(glob).is_err()) {
+            Err("invalid glob")
+        } else if self.batch == Some(0) {
+            Err("batch is zero")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// `each file of data (*.jpg)`, or `each rate × depth, in batches of 10`.
+impl fmt::Display for MapItems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.source {
+            ItemSource::Parameter(name) => {
+                write!(f, "each {} of {name}", self.iterate_as.as_deref().unwrap_or("item"))?;
+            }
+            ItemSource::Matrix(dimensions) => {
+                let keys: Vec<&str> = dimensions.iter().map(|it| it.key.as_str()).collect();
+                write!(f, "each {}", keys.join(" × "))?;
+            }
+        }
+        if let Some(glob) = &self.glob {
+            write!(f, " ({glob})")?;
+        }
+        self.batch.map_or(Ok(()), |size| write!(f, ", in batches of {size}"))
+    }
+}
+
+/// As in a pipeline file: `$rates`, or `[2, 4]`.
+impl fmt::Display for DimensionValues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DimensionValues::Parameter(name) => write!(f, "${name}"),
+            DimensionValues::List(list) => f.write_str(list.raw_json()),
+        }
+    }
+}
+
+impl FailureAllowance {
+    pub const DEFAULT_FAILURES_AS: &str = "failed_items";
+
+    pub fn allows(&self, failures: usize) -> bool {
+        self.max.is_none_or(|max| failures <= max as usize)
+    }
+}
+
+/// As in a pipeline file: `3`, or `all`.
+impl fmt::Display for FailureAllowance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.max {
+            Some(max) => write!(f, "{max}"),
+            None => f.write_str("all"),
+        }
+    }
+}

@@ -1,0 +1,393 @@
+//! The items of a map as one JSON list (decision 0055), and how an item is shown and compared.
+//!
+//! The state machine only walks a list. Everything that is needed to get one happens here, outside
+//! of it: reading the catalog, listing directories, the cross product and batches.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use sha2::{Digest as _, Sha256};
+use thiserror::Error;
+
+use crate::artifact::PathPattern;
+use crate::data::{self, DataRef, FileContent, TreeRef, display_path};
+use crate::error::Error;
+use crate::graph::{Dimension, DimensionValues, ItemSource, MapItems};
+use crate::ids::Digest;
+use crate::limits::{MAP_BATCH_BYTES_MAX, MAP_ITEMS_BYTES_MAX, MATRIX_COMBINATIONS_MAX};
+use crate::value::Value;
+use crate::{json_list, large_value};
+
+/// Receives a file with its path in a directory.
+pub type FileVisitor<'a> = dyn FnMut(&Path, &FileContent) -> Result<(), ItemsError> + 'a;
+
+/// The part of the catalog from which items are computed.
+pub trait ItemCatalog {
+    fn large_value(&self, text: Digest) -> Result<String, Error>;
+
+    /// Visits the files that match a pattern, and links to files, in the order of their paths.
+    fn for_each_file(
+        &self,
+        tree: &TreeRef,
+        pattern: &PathPattern,
+        visit: &mut FileVisitor<'_>,
+    ) -> Result<(), ItemsError>;
+}
+
+/// Why a map has no items.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum ItemsError {
+    #[error("parameter `{0}` is neither a list nor a directory")]
+    NotACollection(String),
+    #[error("`glob` selects files, but the map does not iterate over a directory")]
+    GlobWithoutDirectory,
+    #[error("invalid `glob`: {0}")]
+    InvalidGlob(String),
+    #[error(
+        "the matrix has more than {MATRIX_COMBINATIONS_MAX} combinations; move one of its keys to \
+         a nested map"
+    )]
+    TooManyCombinations,
+    #[error(
+        "the items take more than {} MiB, or about 250,000 files; select fewer with `glob`, or \
+         iterate over the names of subdirectories and give each step the directory",
+        MAP_ITEMS_BYTES_MAX >> 20
+    )]
+    TooLong,
+    #[error(
+        "a batch takes more than {} MiB, or about 4,000 files; lower `batch`",
+        MAP_BATCH_BYTES_MAX >> 20
+    )]
+    BatchTooLong,
+    #[error(transparent)]
+    Catalog(#[from] Error),
+}
+
+/// Everything on which the items of a map depend.
+#[derive(Clone, Debug)]
+pub struct ItemsRequest {
+    items: MapItems,
+    /// The parameters that the map reads.
+    values: BTreeMap<String, Value>,
+}
+
+impl ItemsRequest {
+    /// None if a parameter is missing.
+    pub fn new(items: &MapItems, find: impl Fn(&str) -> Option<Value>) -> Option<ItemsRequest> {
+        let values = items.source_names().map(|name| Some((name.to_owned(), find(name)?)));
+        Some(ItemsRequest { values: values.collect::<Option<_>>()?, items: items.clone() })
+    }
+
+    /// The parameter's value, if there is nothing to compute. It may turn out not to be a list.
+    pub fn inline_list(&self) -> Option<&Value> {
+        let value = &self.values[self.items.plain_source()?];
+        // Directories and large values are objects.
+        (!value.raw_json().starts_with('{')).then_some(value)
+    }
+
+    /// Equal for requests that give the same list.
+    pub fn digest(&self) -> Digest {
+        let mut hash = Sha256::new();
+        let mut add = |text: &str| {
+            hash.update((text.len() as u64).to_le_bytes());
+            hash.update(text);
+        };
+        add(self.items.glob.as_deref().unwrap_or_default());
+        add(&self.items.batch.unwrap_or(0).to_string());
+        match &self.items.source {
+            ItemSource::Parameter(name) => add(self.values[name].raw_json()),
+            ItemSource::Matrix(dimensions) => {
+                for dimension in dimensions {
+                    add(&dimension.key);
+                    add(self.collection(dimension).1.raw_json());
+                }
+            }
+        }
+        Digest(hash.finalize().into())
+    }
+
+    /// The items as a JSON list.
+    pub fn compute(&self, catalog: &dyn ItemCatalog) -> Result<String, ItemsError> {
+        let is_dir = |value| matches!(DataRef::from_value(value), Some(DataRef::Dir { .. }));
+        if self.items.glob.is_some() && !self.values.values().any(is_dir) {
+            return Err(ItemsError::GlobWithoutDirectory);
+        }
+        let list = match &self.items.source {
+            ItemSource::Parameter(name) => self.elements(name, &self.values[name], catalog)?,
+            ItemSource::Matrix(dimensions) => self.cross_product(dimensions, catalog)?,
+        };
+        match self.items.batch {
+            Some(size) => batches(&list, size),
+            None => Ok(list),
+        }
+    }
+
+    /// The values of a dimension, with the name that errors use for them.
+    fn collection<'a>(&'a self, dimension: &'a Dimension) -> (&'a str, &'a Value) {
+        match &dimension.values {
+            DimensionValues::Parameter(name) => (name, &self.values[name]),
+            DimensionValues::List(list) => (&dimension.key, list),
+        }
+    }
+
+    /// The elements of a list, or the files of a directory, as a JSON list.
+    fn elements(
+        &self,
+        name: &str,
+        value: &Value,
+        catalog: &dyn ItemCatalog,
+    ) -> Result<String, ItemsError> {
+        if let Some(DataRef::Dir { tree, .. }) = DataRef::from_value(value) {
+            let pattern = PathPattern::new(self.items.glob.as_deref().unwrap_or("**"));
+            let pattern = pattern.map_err(ItemsError::InvalidGlob)?;
+            let mut files = ListWriter::default();
+            catalog.for_each_file(&tree, &pattern, &mut |path, content| {
+                let file = DataRef::File { name: path.to_owned(), content: content.clone() };
+                files.push(file.to_value().raw_json())
+            })?;
+            return Ok(files.finish());
+        }
+        let text = match large_value::as_reference(value) {
+            Some(text) => catalog.large_value(text)?,
+            None => value.raw_json().to_owned(),
+        };
+        if text.starts_with('[') { Ok(text) } else { Err(ItemsError::NotACollection(name.into())) }
+    }
+
+    /// One object for each combination, with its fields in the order of the dimensions.
+    fn cross_product(
+        &self,
+        dimensions: &[Dimension],
+        catalog: &dyn ItemCatalog,
+    ) -> Result<String, ItemsError> {
+        let (mut lists, mut bytes, mut combinations) = (Vec::new(), 0, 1_u64);
+        for dimension in dimensions {
+            let (name, value) = self.collection(dimension);
+            let list = self.elements(name, value, catalog)?;
+            bytes += list.len();
+            if bytes > MAP_ITEMS_BYTES_MAX {
+                return Err(ItemsError::TooLong);
+            }
+            combinations = combinations.saturating_mul(json_list::items(&list).count() as u64);
+            lists.push(list);
+        }
+        let mut product = ListWriter::default();
+        if combinations == 0 {
+            return Ok(product.finish());
+        } else if combinations > MATRIX_COMBINATIONS_MAX {
+            return Err(ItemsError::TooManyCombinations);
+        }
+        let columns = dimensions.iter().zip(&lists).map(|(dimension, list)| {
+            (Value::text(&dimension.key), json_list::items(list).collect::<Vec<_>>())
+        });
+        let (columns, mut object): (Vec<_>, _) = (columns.collect(), String::new());
+        for number in 0..combinations as usize {
+            let mut stride = combinations as usize;
+            object.clear();
+            for (key, values) in &columns {
+                stride /= values.len();
+                let separator = if object.is_empty() { "{" } else { ", " };
+                let value = values[number / stride % values.len()];
+                object.extend([separator, key.raw_json(), ": ", value]);
+            }
+            object.push('}');
+            product.push(&object)?;
+        }
+        Ok(product.finish())
+    }
+}
+
+fn batches(list: &str, size: u32) -> Result<String, ItemsError> {
+    let (mut items, mut batches) = (json_list::items(list).peekable(), ListWriter::default());
+    while items.peek().is_some() {
+        let mut batch = ListWriter::default();
+        items.by_ref().take(size as usize).try_for_each(|item| batch.push(item))?;
+        let batch = batch.finish();
+        if batch.len() > MAP_BATCH_BYTES_MAX {
+            return Err(ItemsError::BatchTooLong);
+        }
+        batches.push(&batch)?;
+    }
+    Ok(batches.finish())
+}
+
+/// Writes a JSON list of bounded length.
+#[derive(Default)]
+struct ListWriter(String);
+
+impl ListWriter {
+    fn push(&mut self, item: &str) -> Result<(), ItemsError> {
+        if self.0.len() + item.len() > MAP_ITEMS_BYTES_MAX {
+            return Err(ItemsError::TooLong);
+        }
+        let separator = if self.0.is_empty() { "[" } else { ", " };
+        self.0.extend([separator, item]);
+        Ok(())
+    }
+
+    fn finish(self) -> String {
+        if self.0.is_empty() { "[]".to_owned() } else { self.0 + "]" }
+    }
+}
+
+/// An item as users see it: each file or directory in it is replaced by its name.
+pub fn with_names(item: &Value) -> Value {
+    data::replace_references(item, |reference| {
+        Some(Value::text(&match reference {
+            DataRef::File { name, .. } | DataRef::Dir { name, .. } => display_path(name),
+            DataRef::Object { type_name, .. } => format!("<{type_name}>"),
+        }))
+    })
+}
+
+/// The text that stands for an item in run logs and messages.
+pub fn label(item: &str) -> String {
+    if item.starts_with(['"', '[', '{']) {
+        with_names(&Value::from_raw_json(item)).unquoted()
+    } else {
+        item.to_owned()
+    }
+}
+
+/// A value that is equal for items with the same names and contents, wherever those are stored.
+pub fn identity(item: &Value) -> Value {
+    data::replace_references(item, |reference| {
+        let is_executable =
+            matches!(reference, DataRef::File { content, .. } if content.is_executable);
+        let (name, hash) = (reference.name().map(display_path), reference.hash().to_string());
+        let identity = serde_json::json!({ "dagmar_content": [name, hash, is_executable] });
+        Some(Value::from_json(&identity))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::data::{FileLocation, Pack};
+
+    const LARGE: &str = "[7, 8, 9]";
+
+    /// Holds [`LARGE`], and a directory with these files.
+    struct Files(Vec<String>);
+
+    impl ItemCatalog for Files {
+        fn large_value(&self, _: Digest) -> Result<String, Error> {
+            Ok(LARGE.to_owned())
+        }
+
+        fn for_each_file(
+            &self,
+            _: &TreeRef,
+            pattern: &PathPattern,
+            visit: &mut FileVisitor<'_>,
+        ) -> Result<(), ItemsError> {
+            let mut paths = self.0.iter().filter(|path| pattern.matches(path));
+            paths.try_for_each(|path| visit(Path::new(path), &content(b"x", FileLocation::Blob)))
+        }
+    }
+
+    fn content(bytes: &[u8], location: FileLocation) -> FileContent {
+        FileContent { hash: Digest::of(bytes), size: 1, is_executable: false, location }
+    }
+
+    fn request(items: &MapItems) -> ItemsRequest {
+        let tree = TreeRef { root: Digest::of(b"r"), hash: Digest::of(b"h"), files: 3, size: 3 };
+        let find = |name: &str| {
+            Some(match name {
+                "data" => DataRef::Dir { name: "raw".into(), tree }.to_value(),
+                "large" => large_value::reference(Digest::of(LARGE.as_bytes()), LARGE.len()),
+                json => Value::infer(json),
+            })
+        };
+        ItemsRequest::new(items, find).unwrap()
+    }
+
+    fn matrix(dimensions: &[(&str, &str)]) -> MapItems {
+        let dimensions = dimensions.iter().map(|(key, name)| Dimension {
+            key: (*key).to_owned(),
+            values: DimensionValues::Parameter((*name).to_owned()),
+        });
+        MapItems { source: ItemSource::Matrix(dimensions.collect()), ..MapItems::of("", "x") }
+    }
+
+    fn labels(items: &MapItems) -> Result<Vec<String>, ItemsError> {
+        let files = Files(["a.jpg", "b/c.jpg", "b/d.txt"].map(str::to_owned).into());
+        Ok(json_list::items(&request(items).compute(&files)?).map(label).collect())
+    }
+
+    #[test]
+    fn a_directory_gives_its_files() {
+        let all = MapItems::of("data", "x");
+        assert_eq!(labels(&all).unwrap(), ["a.jpg", "b/c.jpg", "b/d.txt"]);
+        let glob = Some("**/*.jpg".to_owned());
+        assert_eq!(labels(&MapItems { glob: glob.clone(), ..all }).unwrap(), ["a.jpg", "b/c.jpg"]);
+        let list = MapItems { glob, ..MapItems::of("[1]", "x") };
+        assert_eq!(labels(&list), Err(ItemsError::GlobWithoutDirectory));
+    }
+
+    #[test]
+    fn the_first_key_of_a_matrix_varies_slowest() {
+        let items = matrix(&[("z", "[0.10,1]"), ("a", "large")]);
+        let expected = [("0.10", 7), ("0.10", 8), ("0.10", 9), ("1", 7), ("1", 8), ("1", 9)];
+        let expected = expected.map(|(z, a)| format!(r#"{{"z": {z}, "a": {a}}}"#));
+        assert_eq!(labels(&items).unwrap(), expected);
+        let bindings: Vec<_> = items.bindings(&expected[1]).collect();
+        assert_eq!(bindings, [("z", "0.10"), ("a", "8"), ("x", &*expected[1])]);
+        assert_eq!(labels(&matrix(&[("a", "data"), ("b", "[]")])).unwrap(), [""; 0]);
+        assert_eq!(labels(&matrix(&[("a", "7")])), Err(ItemsError::NotACollection("7".into())));
+    }
+
+    #[test]
+    fn the_last_batch_has_the_rest() {
+        let batched = |items| labels(&MapItems { batch: Some(2), ..items }).unwrap();
+        assert_eq!(batched(MapItems::of("large", "x")), ["[7, 8]", "[9]"]);
+        assert_eq!(
+            batched(MapItems::of("data", "x")),
+            [r#"["a.jpg", "b/c.jpg"]"#, r#"["b/d.txt"]"#]
+        );
+        assert_eq!(batched(matrix(&[("a", "[1,2]")])), [r#"[{"a": 1}, {"a": 2}]"#]);
+        assert_eq!(batched(MapItems::of("[]", "x")), [""; 0]);
+    }
+
+    #[test]
+    fn oversized_maps_are_refused() {
+        let many = format!("{:?}", [0; 1_001]);
+        let square = matrix(&[("a", &many), ("b", &many)]);
+        assert_eq!(labels(&square), Err(ItemsError::TooManyCombinations));
+        let long = format!("[\"{}\"]", "x".repeat(MAP_BATCH_BYTES_MAX));
+        assert_eq!(labels(&matrix(&[("a", &many), ("b", &long)])), Err(ItemsError::TooLong));
+        let batched = MapItems { batch: Some(1), ..MapItems::of(&long, "x") };
+        assert_eq!(labels(&batched), Err(ItemsError::BatchTooLong));
+    }
+
+    #[test]
+    fn requests_for_different_lists_have_different_digests() {
+        let data = MapItems::of("data", "x");
+        let all = [
+            MapItems { batch: Some(1), ..data.clone() },
+            MapItems { glob: Some("*".into()), ..data.clone() },
+            MapItems::of("large", "x"),
+            matrix(&[("a", "data")]),
+            matrix(&[("b", "data")]),
+            data,
+        ];
+        let digests: std::collections::BTreeSet<_> =
+            all.iter().map(|items| request(items).digest()).collect();
+        assert_eq!(digests.len(), all.len());
+    }
+
+    #[test]
+    fn files_are_compared_by_name_and_content() {
+        let file = |name: &str, bytes: &[u8], location| {
+            let content = content(bytes, location);
+            identity(&DataRef::File { name: name.into(), content }.to_value())
+        };
+        let pack = Arc::new(Pack { blob: Digest::of(b"pack"), size: 9 });
+        let packed = file("a", b"x", FileLocation::Packed { pack, offset: 4 });
+        assert_eq!(packed, file("a", b"x", FileLocation::Blob));
+        assert_ne!(packed, file("b", b"x", FileLocation::Blob));
+        assert_ne!(packed, file("a", b"y", FileLocation::Blob));
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads what maps iterate over: large values and the listings of directories.
+
+use std::path::Path;
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::data::TreeRef;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::map_items::{FileVisitor, ItemCatalog, ItemsError};
+
+use crate::BlobSource;
+use crate::tree::{self, EntryKind, Tree};
+
+/// The [`ItemCatalog`] of a source of blobs.
+pub struct StoredItems<'a>(pub &'a dyn BlobSource);
+
+impl ItemCatalog for StoredItems<'_> {
+    fn large_value(&self, text: Digest) -> Result<String, Error> {
+        String::from_utf8(self.0.read_blob(text)?)
+            .map_err(|_| Error::new(Code::Damaged, format!("the value {text} is not valid UTF-8")))
+    }
+
+    /// Holds one leaf of the listing at a time. Only a link needs all of it.
+    fn for_each_file(
+        &self,
+        reference: &TreeRef,
+        pattern: &PathPattern,
+        visit: &mut FileVisitor<'_>,
+    ) -> Result<(), ItemsError> {
+        let (mut whole, mut refusal): (Option<Tree>, _) = (None, None);
+        let base = Path::new(pattern.base());
+        let listed = tree::for_each_entry(self.0, reference.root, base, &mut |entry| {
+            let content = match &entry.kind {
+                _ if !pattern.matches(&entry.path) => None,
+                EntryKind::File(content) => Some(content),
+                EntryKind::Link(_) => {
+                    if whole.is_none() {
+                        whole = Some(Tree::load(self.0, reference)?);
+                    }
+                    whole.as_ref().and_then(|tree| tree.resolve_file(&entry.path))
+                }
+                EntryKind::EmptyDir => None,
+            };
+            content
+                .map_or(Ok(()), |content| visit(&entry.path, content))
+                .map_err(|error| Error::new(Code::BadProject, refusal.insert(error).to_string()))
+        });
+        listed.map_err(|error| refusal.unwrap_or(ItemsError::Catalog(error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::data::{FileContent, FileLocation};
+
+    use super::*;
+    use crate::BlobStore;
+    use crate::tree::Entry;
+
+    #[test]
+    fn files_and_links_to_files_are_listed_in_order() {
+        let entry = |path: &str, kind| Entry { path: Path::new(path).into(), kind };
+        let link = |path, target: &str| entry(path, EntryKind::Link(Path::new(target).into()));
+        let file = |path: &str, size| {
+            let (hash, location) = (Digest::of(path.as_bytes()), FileLocation::Blob);
+            Entry::file(path, FileContent { hash, size, is_executable: false, location })
+        };
+        let entries = vec![
+            file("z.txt", 1),
+            file("b/c.jpg", 2),
+            link("a.jpg", "z.txt"),
+            link("dangling.jpg", "nothing"),
+            link("directory.jpg", "b"),
+            entry("empty.jpg", EntryKind::EmptyDir),
+        ];
+        let dir = tempfile::TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let mut sink = store.writer().unwrap();
+        let tree = Tree::new(entries).unwrap().store_listing(&mut sink).unwrap().reference;
+        sink.commit().unwrap();
+
+        let list = |pattern: &str| {
+            let (pattern, mut files) = (PathPattern::new(pattern).unwrap(), Vec::new());
+            let listed =
+                StoredItems(&store).for_each_file(&tree, &pattern, &mut |path, content| {
+                    files.push(format!("{}:{}", path.display(), content.size));
+                    Ok(())
+                });
+            listed.map(|()| files.join(" ")).unwrap()
+        };
+        assert_eq!(list("**"), "a.jpg:1 b/c.jpg:2 z.txt:1");
+        assert_eq!(list("**/*.jpg"), "a.jpg:1 b/c.jpg:2");
+        assert_eq!(list("b"), "b/c.jpg:2");
+
+        let (all, refuse) = (PathPattern::new("**").unwrap(), Err(ItemsError::TooLong));
+        let listed = StoredItems(&store).for_each_file(&tree, &all, &mut |_, _| refuse.clone());
+        assert_eq!(listed, refuse);
+    }
+}

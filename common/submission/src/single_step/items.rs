@@ -1,0 +1,54 @@
+//! The item of a map, computed on the client for a step that runs on its own.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::Arc;
+
+use dagmar_api::RunService;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::MapItems;
+use dagmar_common::ids::Digest;
+use dagmar_common::json_list;
+use dagmar_common::map_items::ItemsRequest;
+use dagmar_common::record::display::format_count;
+use dagmar_common::value::Value;
+use dagmar_storage::{BlobSource, BlobStore, StoredItems};
+
+use super::Values;
+
+/// The parameters that hold an item and its parts; none if a parameter of the map is missing.
+pub(super) fn item_values(
+    items: &MapItems,
+    index: u32,
+    outer: &BTreeMap<Arc<str>, Value>,
+    service: &dyn RunService,
+) -> Result<Values, Error> {
+    let Some(request) = ItemsRequest::new(items, |name| outer.get(name).cloned()) else {
+        return Ok(Values::new());
+    };
+    let list = request.compute(&StoredItems(&ServiceBlobs(service))).map_err(|error| {
+        let name = items.item_names().next().unwrap_or_default();
+        Error::new(Code::NotFound, format!("cannot list the items of the map: {error}"))
+            .with_help(format!("add -p {name}=VALUE to give the step its item"))
+    })?;
+    let item = json_list::items(&list).nth(index as usize).ok_or_else(|| {
+        let count = format_count(json_list::items(&list).count() as u64, "item");
+        let owner = items.plain_source().map_or("the map".to_owned(), |name| format!("`{name}`"));
+        Error::new(Code::NotFound, format!("item {index} not found: {owner} has {count}"))
+            .with_help("item indices start at 0")
+    })?;
+    Ok(items.bindings(item).map(|(name, json)| (name.into(), Value::from_raw_json(json))).collect())
+}
+
+/// Downloads each blob that is opened, and keeps none.
+struct ServiceBlobs<'a>(&'a dyn RunService);
+
+impl BlobSource for ServiceBlobs<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let dir = tempfile::tempdir()
+            .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
+        let store = BlobStore::open(dir.path())?;
+        self.0.download_blobs(&[blob], &store)?;
+        store.read(blob)
+    }
+}
