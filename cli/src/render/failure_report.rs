@@ -1,4 +1,4 @@
-//! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
+//! The report of a failed run in about 15 lines: failed steps, last lines, next command.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -66,7 +66,9 @@ steps:
   grid:
     type: map
     matrix: {rate: $rates, depth: [2, 4]}
-    branch: {steps: {fit: {command: 'echo "$rate/$depth"; echo "fit=$rate/$depth" >> "$DAGMAR_OUTPUT"'}}}
+    branch:
+      steps:
+        fit: {command: 'echo "$rate/$depth"; echo "fit=$rate/$depth" >> "$DAGMAR_OUTPUT"'}
   groups:
     type: map
     needs: [grid]
@@ -92,9 +94,8 @@ fn a_matrix_is_a_cross_product_and_batches_are_lists() {
 #[test]
 fn two_maps_can_ask_for_the_same_long_list() {
     let values: Vec<u32> = (0..100).collect();
-    let map = format!(
-        "{{type: map, matrix: {{a: {values:?}, b: {values:?}}}, branch: {{steps: {{s: {{type: stub}}}}}}}}"
-    );
+    let branch = "branch: {steps: {s: {type: stub}}}";
+    let map = format!("{{type: map, matrix: {{a: {values:?}, b: {values:?}}}, {branch}}}");
     let pipeline = format!("steps:\n  one: {map}\n  two: {map}\n");
     locally_and_on_a_cluster(&pipeline, |_, dagmar| drop(succeed(dagmar, &["run"])));
 }

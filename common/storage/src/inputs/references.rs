@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::{env, fs, io};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::data;
 use dagmar_common::graph::{self, CompositeMode, Function, Graph, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
@@ -49,6 +50,8 @@ impl InputContext {
         let mut context =
             InputContext { pipeline: normal_components(pipeline), ..InputContext::default() };
         for (name, value) in values {
+            // The name in a reference is not a path in the project.
+            let value = data::replace_references(value, |_| Some(Value::from_raw_json("null")));
             let texts = context.values.entry(name.to_string()).or_default();
             texts.insert(value.raw_json().to_owned());
         }

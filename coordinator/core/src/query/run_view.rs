@@ -168,8 +168,7 @@ impl<'a> RunView<'a> {
         matches!(self.run.locate_frame(section, indices), Some(FrameLocation::Ended { .. }))
     }
 
-    /// The text of the innermost map item that encloses a frame; None if there is none, or if the
-    /// list is too long to search.
+    /// The text of the innermost map item that encloses a frame; None if there is none.
     pub fn item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
         self.run.enclosing_item(section, indices)
     }
