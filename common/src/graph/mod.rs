@@ -11,6 +11,7 @@ mod decoder;
 mod description;
 mod duplicate_names;
 mod invariants;
+mod map;
 mod merge;
 mod parameter;
 mod path;
@@ -38,6 +39,7 @@ pub use invariants::{
     MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
     check_step_name, is_env_name, is_image, is_mutex_name,
 };
+pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{

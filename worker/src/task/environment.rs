@@ -535,7 +535,7 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
         Some(parameters::file_text(&start.scope.flatten()))
     } else {
-        parameters::items_text(&start.scope, &name.maps)
+        parameters::items_identity(&start.scope, &name.maps)
     };
     let items =
         items.map_or_else(String::new, |items| format!(":{:.8}", Digest::of(items.as_bytes())));

@@ -33,7 +33,9 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
     }
     let declared: BTreeSet<&str> = graph.parameters.iter().map(|it| it.name.as_str()).collect();
     let returns = graph.tasks.iter().flat_map(|task| &task.returns);
-    let returned: BTreeSet<&str> = returns.map(|it| it.name.as_str()).collect();
+    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
+    let failures = allowances.map(|allowance| allowance.failures_as.as_str());
+    let returned: BTreeSet<&str> = returns.map(|it| it.name.as_str()).chain(failures).collect();
     for step in steps {
         let Providers { frame_names, has_upstream } = providers(graph, step.section, step.node);
         for reference in &step.names {

@@ -12,6 +12,7 @@ pub(crate) mod foreign_keys;
 mod foreign_templates;
 pub(crate) mod key_tables;
 pub(crate) mod magnus_requests;
+mod map_items;
 mod notebook;
 mod parameter;
 mod pipeline;
@@ -25,7 +26,7 @@ pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
 
-use dagmar_common::graph::{Graph, SecretSource, StepArgument, Task};
+use dagmar_common::graph::{Graph, SecretSource, StepArgument, Task, FailureAllowance, MapItems};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
@@ -126,8 +127,10 @@ pub(crate) enum BodySpec<'t> {
 #[derive(Debug)]
 pub(crate) enum ModeSpec<'t> {
     Map {
-        iterate_on: Spanned<&'t str>,
-        iterate_as: String,
+        items: MapItems,
+        /// Where the parameters that the map reads are named.
+        sources: Vec<Spanned<&'t str>>,
+        allowance: Option<FailureAllowance>,
         index_as: Option<String>,
         max_parallel: Option<u32>,
     },

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::{env, fs, io};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::data;
 use dagmar_common::graph::{self, CompositeMode, Function, Graph, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
@@ -49,6 +50,8 @@ impl InputContext {
         let mut context =
             InputContext { pipeline: normal_components(pipeline), ..InputContext::default() };
         for (name, value) in values {
+            // The name in a reference is not a path in the project.
+            let value = data::replace_references(value, |_| Some(Value::from_raw_json("null")));
             let texts = context.values.entry(name.to_string()).or_default();
             texts.insert(value.raw_json().to_owned());
         }
@@ -82,8 +85,10 @@ impl InputContext {
             graph.tasks.iter().flat_map(|task| task.arguments.iter().flatten()).collect();
         for composite in &graph.composites {
             match &composite.mode {
-                CompositeMode::Map { iterate_on, iterate_as, .. } => {
-                    names.push((iterate_on, iterate_as));
+                CompositeMode::Map { items, .. } => {
+                    for from in items.source_names() {
+                        names.extend(items.item_names().map(|name| (from, name)));
+                    }
                 }
                 CompositeMode::Nested { arguments: with, .. }
                 | CompositeMode::Dynamic { arguments: with, .. } => arguments.extend(with),
@@ -103,7 +108,7 @@ impl InputContext {
         for _ in 0..names.len().min(NESTING_DEPTH_MAX) {
             for (from, name) in &names {
                 let texts = self.values.get(*from).cloned().unwrap_or_default();
-                self.values.entry((*name).clone()).or_default().extend(texts);
+                self.values.entry((*name).to_owned()).or_default().extend(texts);
             }
         }
         self

@@ -107,6 +107,10 @@ pub(crate) enum EndReason {
     ApprovalDecided,
     /// A value that the step names in `with` or in a placeholder is missing or unusable.
     BindError,
+    /// The items of a map could not be computed.
+    ItemsError,
+    /// A map has succeeded although some of its items failed.
+    FailuresAllowed,
 }
 
 impl EndReason {
