@@ -91,6 +91,10 @@ install_system_test_tools() {
     (cd "$scratch" && tar -xzf "$(npm pack --silent axe-core@4.14.1)")
     export DAGMAR_AXE=$scratch/package/axe.min.js
   fi
+  if [ -z "${DAGMAR_AZURITE:-}" ] && ! command -v azurite-blob >/dev/null; then
+    npm install --silent --ignore-scripts --prefix "$scratch/azurite" azurite@3.35.0
+    export DAGMAR_AZURITE=$scratch/azurite/node_modules/.bin/azurite-blob
+  fi
   if [ -z "${DAGMAR_PYTHON:-}" ]; then
     python3 -m venv "$scratch/python"
     "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mlflow \

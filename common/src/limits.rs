@@ -66,9 +66,9 @@ pub const PROJECT_FILES_MAX: usize = 20_000;
 /// The total size of these files, of which every step gets a copy.
 pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
 
-/// The blob cache of a worker, or of a coordinator with a shared store. Beyond it, the least
-/// recently used blobs are evicted, and fetched again on demand.
-pub const BLOB_CACHE_BYTES_MAX: u64 = 20_000_000_000;
+/// The default of `--cache-size`, for a worker or a coordinator with a shared store. Beyond it, the
+/// least recently used blobs are evicted, and fetched again on demand.
+pub const CACHE_BYTES_DEFAULT: u64 = 20_000_000_000;
 /// Files, links and empty directories in one directory value; a larger one is rejected.
 pub const TREE_ENTRIES_MAX: usize = 1 << 20;
 /// One path or link target in a directory value; this is Linux's limit.

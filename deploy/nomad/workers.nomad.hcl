@@ -15,6 +15,18 @@ variable "task_user" {
   description = "User that steps run as; it cannot read the worker's key"
 }
 
+variable "allowed_inputs" {
+  type        = list(string)
+  default     = []
+  description = "Bucket prefixes that steps can read as inputs, such as s3://BUCKET/PREFIX"
+}
+
+variable "cache_size" {
+  type        = string
+  default     = "20GB"
+  description = "Disk space for cached files"
+}
+
 job "dagmar-workers" {
   type        = "system"
   datacenters = var.datacenters
@@ -42,14 +54,15 @@ job "dagmar-workers" {
 
       config {
         command = "/usr/bin/dagmar"
-        args = [
+        args = concat([
           "worker",
           "--join", var.coordinator,
           "--name", "${node.unique.name}",
           "--data", "/var/lib/dagmar-worker",
           "--task-user", var.task_user,
           "--token-file", "/etc/dagmar/token",
-        ]
+          "--cache-size", var.cache_size,
+        ], [for url in var.allowed_inputs : "--allow-input=${url}"])
       }
 
       resources {

@@ -237,10 +237,10 @@ impl DevCluster {
     }
 
     fn spawn_worker(&self, name: &str, address: &str) -> Result<(DevProcess, Child), Error> {
-        // Steps in a development cluster may write wherever its user may.
+        // Steps in a development cluster may write and read whatever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
-        let child = self.spawn(name, &worker)?;
+        let child = self.spawn(name, &[&worker[..], &["--allow-any-input"]].concat())?;
         Ok((DevProcess { name: name.to_owned(), pid: child.id(), ..DevProcess::default() }, child))
     }
 

@@ -28,7 +28,7 @@ use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::stages::Stages;
+use dagmar_worker::stages::{Stages, StorageSettings};
 use dagmar_worker::{mutexes, resources};
 use dagmar_worker_core::WorkerIdentity;
 
@@ -168,7 +168,9 @@ impl EmbeddedCluster {
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
                 let remote = Box::new(store.clone());
-                let stages = Stages::isolated(&settings.directory, remote, None, wake.clone())?;
+                let storage = StorageSettings::single_user();
+                let stages =
+                    Stages::isolated(&settings.directory, remote, None, storage, wake.clone())?;
                 (stages, store.large_value_reader())
             }
         };

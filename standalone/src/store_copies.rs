@@ -55,7 +55,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
 
 impl Destination {
     fn parse(location: &str, root: &Path) -> Result<Destination, Error> {
-        if location.starts_with("s3://") {
+        if dagmar_storage::bucket::is_url(location) {
             SharedStore::open(location).map(Destination::Bucket)
         } else {
             Ok(Destination::Directory(root.join(location)))

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use crate::support::cluster::{Cluster, WAITING_PIPELINE};
 use crate::support::project::{TestProject, wait_until};
-use crate::support::workers::{ready_worker, without_workers, worker_entry, workers_of};
+use crate::support::workers::{
+    ready_worker, wait_for_status, without_workers, worker_entry, workers_of,
+};
 use crate::tools::small_disk::SmallDisk;
 
 /// The supervisor has seen more output than the disk holds.
@@ -149,4 +151,54 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
     project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["w"]);
+}
+
+const LARGE_INPUT: &str = "
+parameters: {n: 1, size: 1}
+steps:
+  make:
+    command: yes $n | head -c $size > input
+    requires: {role: writer}
+    catalog: {put: [input]}
+  a: {needs: [make], command: wc -c input, requires: {role: reader}, catalog: {get: [input]}}
+";
+
+#[test]
+fn a_step_whose_input_does_not_fit_moves_to_another_worker() {
+    let cluster = without_workers(LARGE_INPUT);
+    let _disk = SmallDisk::mount(cluster.project.path("small"), 30);
+    let workers =
+        [("writer", "writer", "1GB"), ("small", "reader", "1GB"), ("big", "reader", "1MB")];
+    let _workers = workers.map(|(name, role, cache)| {
+        let label = format!("role={role}");
+        let flags = ["--data", name, "--name", name, "--label", &label, "--cache-size", cache];
+        let worker = cluster.spawn_worker(&flags);
+        wait_for_status(&cluster, name, "ready");
+        worker
+    });
+    let succeeds = |arguments: &[&str]| {
+        let output = cluster.dagmar(arguments);
+        assert_eq!(output.code, Some(0), "{output:?}");
+    };
+    succeeds(&["worker", "drain", "big"]);
+    // An input takes space twice. Each of these fits only if the earlier ones are evicted.
+    for n in ["n=1", "n=2", "n=3"] {
+        succeeds(&["run", "-p", "size=10000000", "-p", n]);
+    }
+
+    let failed = cluster.dagmar(&["run", "-p", "size=20480000"]);
+    assert!(
+        failed.code == Some(1) && failed.err.contains("needs 40.9 MB for inputs"),
+        "{failed:?}"
+    );
+
+    succeeds(&["run", "--detach", "--run-id", "r", "-p", "size=20480000"]);
+    wait_until("`why` has the reason", || {
+        let why = cluster.dagmar(&["why", "r/a"]).out;
+        (why.contains("could not start on worker small") && why.contains("needs 40.9 MB"))
+            .then_some(())
+    });
+    succeeds(&["worker", "drain", "big", "--undo"]);
+    succeeds(&["wait", "r"]);
+    assert_eq!(workers_of(&cluster, "r"), ["big"]);
 }

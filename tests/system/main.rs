@@ -11,6 +11,8 @@ mod tools;
 mod api_clients;
 mod argo;
 mod aws_secrets;
+mod azure;
+mod bucket_inputs;
 mod containers;
 mod docs;
 mod examples;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Error, Parser};
+use dagmar_common::graph::parse_bytes;
 use toml::{Table, Value};
 
 /// The id of a daemon's `--config`. Other commands have a flag of that name for other files.
@@ -30,6 +31,12 @@ pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, E
     let added = settings.iter().flat_map(|setting| &setting.args).map(OsString::from);
     args.splice(position..position, added);
     P::try_parse_from(args).map_err(|error| attribute_to_file(error, &path, &settings))
+}
+
+/// Reads the value of a flag that is a number of bytes.
+pub fn parse_size(text: &str) -> Result<u64, &'static str> {
+    let bytes = if text == "0" { Some(0) } else { parse_bytes(text) };
+    bytes.ok_or("expected a size such as 500MB or 10GB, or 0")
 }
 
 fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {

@@ -1,5 +1,6 @@
 //! Read access to blobs, wherever they are stored.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -8,6 +9,8 @@ use std::sync::Arc;
 use dagmar_common::data::BucketObject;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+
+use crate::disk_space::{Disk, Footprint};
 
 pub trait BlobSource {
     /// Opens a blob whose content has been verified.
@@ -25,6 +28,17 @@ pub trait BlobSource {
             .map_err(|it| Error::storage("read", Path::new(&blob.to_string()), &it))
     }
 
+    /// Fails unless `files` fit on the disk of `dir`. `blobs` are the sizes of the blobs that hold
+    /// them, for which a remote source needs space, too.
+    fn make_room(
+        &self,
+        dir: &Path,
+        files: Footprint,
+        _blobs: &HashMap<Digest, u64>,
+    ) -> Result<(), Error> {
+        Disk::measure(dir)?.check(files)
+    }
+
     /// Writes objects of users' buckets to files. Only sources that may read such buckets do.
     fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         let Some(Download { object, .. }) = downloads.first() else { return Ok(()) };
@@ -33,7 +47,7 @@ pub trait BlobSource {
     }
 }
 
-/// An object, and the file that receives it.
+/// An object, and the existing, empty file that receives it.
 #[derive(Clone, Debug)]
 pub struct Download {
     pub object: Arc<BucketObject>,

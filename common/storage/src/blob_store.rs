@@ -275,8 +275,8 @@ impl BlobStore {
         let Some(CacheLimit { bytes_max, added_bytes }) = &self.cache else { return };
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
-            if let Err(error) = self.shrink(|total| total.saturating_sub(*bytes_max), MIN_CACHE_AGE)
-            {
+            let excess = |total: u64| total.saturating_sub(*bytes_max);
+            if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
                 tracing::warn!("cannot evict files from {}: {error}", self.root.display());
             }
         }
@@ -285,20 +285,47 @@ impl BlobStore {
     /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
     /// used blobs stay, because a step may be about to read them.
     pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+        self.evict_except(|_| bytes, &HashMap::new(), is_idle)
+    }
+
+    /// Like [`evict`](Self::evict), but it keeps the `needed` blobs, and evicts nothing if the
+    /// others add up to less than `bytes`.
+    pub fn make_room(
+        &self,
+        bytes: u64,
+        needed: &HashMap<Digest, u64>,
+        is_idle: bool,
+    ) -> Result<(), Error> {
+        self.evict_except(|total| if total < bytes { 0 } else { bytes }, needed, is_idle)
+    }
+
+    fn evict_except(
+        &self,
+        excess: impl Fn(u64) -> u64,
+        needed: &HashMap<Digest, u64>,
+        is_idle: bool,
+    ) -> Result<(), Error> {
         if self.cache.is_none() {
             return Ok(());
         }
-        let evicted = self.shrink(|_| bytes, if is_idle { Duration::ZERO } else { MIN_CACHE_AGE });
+        let min_age = if is_idle { Duration::ZERO } else { MIN_CACHE_AGE };
+        let evicted = self.shrink(excess, min_age, needed);
         evicted.map_err(|error| Error::storage("evict files from", &self.root, &error))
     }
 
-    /// `excess` maps the total size of the cache to the number of bytes to evict.
-    fn shrink(&self, excess: impl Fn(u64) -> u64, min_age: Duration) -> io::Result<()> {
+    /// `excess` maps the total size of the blobs that are not `needed` to the bytes to evict.
+    fn shrink(
+        &self,
+        excess: impl Fn(u64) -> u64,
+        min_age: Duration,
+        needed: &HashMap<Digest, u64>,
+    ) -> io::Result<()> {
         let (mut blobs, mut total) = (Vec::new(), 0);
         for entry in fs::read_dir(&self.root)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
-            if metadata.is_file() {
+            let blob = entry.file_name().to_str().and_then(Digest::from_hex);
+            if metadata.is_file() && blob.is_none_or(|blob| !needed.contains_key(&blob)) {
                 total += metadata.len();
                 blobs.push((metadata.modified()?, metadata.len(), entry.path()));
             }
@@ -390,7 +417,7 @@ impl BlobWriter<'_> {
         Ok(())
     }
 
-    fn staged_path(&self, blob: Digest) -> PathBuf {
+    pub(crate) fn staged_path(&self, blob: Digest) -> PathBuf {
         self.directory.path().join(blob.to_string())
     }
 
@@ -400,9 +427,9 @@ impl BlobWriter<'_> {
         Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
     }
 
-    /// Abandons an incomplete blob.
-    pub fn discard(&mut self, blob: Digest) {
-        self.open.take_if(|partial| partial.blob == blob);
+    /// Adds a blob that the caller has written to its staged path, and verified.
+    pub(crate) fn add_staged(&mut self, blob: Digest) {
+        self.complete.insert(blob);
     }
 
     /// Adds a copy of a file, and returns its hash and its size.
@@ -605,6 +632,12 @@ mod tests {
         store.touch(blobs[1]);
         store.record_growth(40);
         assert_eq!(presence(), [false, true, false, true]);
+
+        let needed = HashMap::from([(blobs[1], 40)]);
+        store.make_room(41, &needed, true).unwrap();
+        assert_eq!(presence(), [false, true, false, true], "evicting would not have been enough");
+        store.make_room(40, &needed, true).unwrap();
+        assert_eq!(presence(), [false, true, false, false]);
     }
 
     #[test]

@@ -1,20 +1,34 @@
-//! Inputs in users' buckets, which are pinned by their listing and not copied.
+//! Buckets of Amazon S3, Google Cloud Storage and Azure Blob Storage, and inputs in them, which are
+//! pinned by their listing and not copied (decision 0058).
 
-use dagmar_common::data::FileContent;
+mod download;
+mod pin;
+mod provider;
+#[cfg(test)]
+mod tests;
+mod url;
+
 use dagmar_common::error::{Code, Error};
+pub use download::BucketReader;
+pub use pin::{pin_dir, pin_file};
+pub(crate) use provider::{Bucket, Provider, RETRY_TIMEOUT};
+use tokio::runtime::{Builder, Runtime};
+pub use url::{AllowedInputs, ObjectUrl};
 
-use crate::tree::Tree;
+/// Requests that are in flight for one input.
+const CONCURRENT_REQUESTS: usize = 32;
 
 pub fn is_url(text: &str) -> bool {
-    ["s3://", "gs://", "az://"].iter().any(|scheme| text.starts_with(scheme))
+    Provider::of(text).is_some()
 }
 
-/// Lists the objects below a prefix. Blocks; call it outside an async runtime.
-pub fn pin_dir(url: &str) -> Result<Tree, Error> {
-    Err(Error::new(Code::Internal, url))
+/// Its thread serves the connections, while callers write what they receive.
+fn runtime() -> Result<Runtime, Error> {
+    let built = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    built.map_err(|error| Error::new(Code::Internal, format!("cannot start a runtime: {error}")))
 }
 
-/// Looks up one object. Blocks; call it outside an async runtime.
-pub fn pin_file(url: &str) -> Result<FileContent, Error> {
-    Err(Error::new(Code::Internal, url))
+/// Azure quotes an ETag in a header, but not in a listing.
+fn unquoted(e_tag: &str) -> &str {
+    e_tag.trim_matches('"')
 }

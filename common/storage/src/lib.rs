@@ -7,6 +7,7 @@ mod blob_source;
 mod blob_store;
 pub mod bucket;
 mod code_manifest;
+pub mod disk_space;
 pub mod files;
 mod gitignore;
 mod inputs;
@@ -16,6 +17,7 @@ pub mod references;
 pub mod regular_file;
 mod result_cache;
 mod shared_store;
+mod store_errors;
 pub mod tree;
 
 pub use blob_source::{BlobSource, Download};

@@ -1,10 +1,10 @@
-//! The object store that the hosts of a cluster share: a mounted directory, an S3 bucket, or
+//! The object store that the hosts of a cluster share: a mounted directory, a bucket, or
 //! memory. It holds blobs by their hash, and files by name.
 
-mod errors;
+mod large_blobs;
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use std::time::{Duration, SystemTime};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use md5::{Digest as _, Md5};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path as Key;
-use object_store::{
-    ClientOptions, Error as StoreError, ObjectStore, ObjectStoreExt, RetryConfig, WriteMultipart,
-};
-use tokio::task::JoinSet;
+use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 
 use crate::blob_store::{BlobStore, BlobWriter, HELP_RESUBMIT, HELP_RETRY_STEP};
+use crate::bucket::{Bucket, Provider, RETRY_TIMEOUT};
+use crate::store_errors as errors;
+use crate::tree::BlobSink;
 
 /// Larger blobs are transferred in parts of this size, so that a failure repeats only one part.
 const PART_BYTES: u64 = 8 << 20;
 const MAX_CONCURRENCY: usize = 16;
-/// A request is retried if its response stalls for this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each of these has several parts in memory.
+const CONCURRENT_LARGE_BLOBS: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter than [`PROBE_TIMEOUT`], so that a probe reports the real error instead of a timeout.
 const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,11 +60,13 @@ pub struct SharedStore {
     url: String,
     store: Arc<dyn ObjectStore>,
     prefix: Key,
+    /// Set for a `file:` URL.
+    directory: Option<PathBuf>,
 }
 
 impl SharedStore {
-    /// Opens `file:///DIRECTORY`, `s3://BUCKET/PREFIX` or `memory:` without sending a request.
-    /// Credentials come from the environment or the role of this host. So does the S3 endpoint,
+    /// Opens `file:///DIRECTORY`, the URL of a bucket, or `memory:` without sending a request.
+    /// Credentials come from the environment or the identity of this host. So does the endpoint,
     /// unless the URL ends with `?endpoint=http://…`.
     pub fn open(url: &str) -> Result<SharedStore, Error> {
         SharedStore::open_with_retry_timeout(url, RETRY_TIMEOUT)
@@ -75,6 +77,7 @@ impl SharedStore {
             Error::new(Code::Usage, format!("cannot use {url} as a store"))
                 .with_detail(errors::cause(&error))
         };
+        let mut mounted = None;
         let (store, prefix): (Arc<dyn ObjectStore>, &str) = match url.split_once(':') {
             Some(("memory", "")) => (Arc::new(InMemory::new()), ""),
             Some(("file", path)) if path.starts_with("///") => {
@@ -87,28 +90,27 @@ impl SharedStore {
                         .with_help("mount the store at the same path on every host"));
                 }
                 let opened = LocalFileSystem::new_with_prefix(directory).map_err(open_error)?;
+                mounted = Some(directory.to_owned());
                 (Arc::new(opened.with_fsync(true)), "")
             }
-            Some(("s3", location))
-                if location.strip_prefix("//").is_some_and(|rest| !rest.is_empty()) =>
-            {
-                let (location, endpoint) = match location[2..].split_once("?endpoint=") {
-                    Some((location, endpoint)) => (location, Some(endpoint)),
-                    None => (&location[2..], None),
-                };
-                let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-                (
-                    Arc::new(open_bucket(bucket, endpoint, retry_timeout).map_err(open_error)?),
-                    prefix,
-                )
-            }
             _ => {
-                let message = format!("unsupported store URL {url}");
-                return Err(Error::new(Code::Usage, message)
-                    .with_help("use file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
+                let (location, endpoint) = match url.split_once("?endpoint=") {
+                    Some((location, endpoint)) => (location, Some(endpoint)),
+                    None => (url, None),
+                };
+                let (bucket, prefix) = Bucket::split(location).ok_or_else(|| {
+                    Error::new(Code::Usage, format!("unsupported store URL {url}")).with_help(
+                        "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, \
+                         file:///DIRECTORY or memory:",
+                    )
+                })?;
+                let help = bucket.provider.credentials_help();
+                let opened = bucket.open(endpoint, retry_timeout);
+                (opened.map_err(|error| open_error(error).with_help(help))?, prefix)
             }
         };
-        Ok(SharedStore { url: url.to_owned(), store, prefix: Key::from(prefix) })
+        let (url, prefix) = (url.to_owned(), Key::from(prefix));
+        Ok(SharedStore { url, store, prefix, directory: mounted })
     }
 
     /// True if only this process can use the store.
@@ -135,7 +137,7 @@ impl SharedStore {
     fn timeout_error(&self, waited: Duration) -> Error {
         Error::new(Code::Unreachable, format!("{} is unreachable", self.url))
             .with_detail(format!("no response within {} seconds", waited.as_secs()))
-            .with_help("check AWS_ENDPOINT_URL, AWS_REGION and the credentials in the environment")
+            .with_help(errors::endpoint_help(&self.url))
     }
 
     async fn write_and_read_probe(&self, new_name: Option<&str>) -> Result<String, Error> {
@@ -172,7 +174,7 @@ impl SharedStore {
             let shared = self.clone();
             async move { Ok((blob, shared.size_of(blob, REUPLOAD_AFTER).await?)) }
         };
-        for_each_concurrent(blobs.iter().copied(), stat, |(blob, size)| {
+        for_each_concurrent(MAX_CONCURRENCY, blobs, stat, |(blob, size)| {
             missing.extend(size.is_none().then_some(blob));
             Ok(())
         })
@@ -180,26 +182,38 @@ impl SharedStore {
         Ok(missing)
     }
 
-    /// Downloads blobs into a local store and verifies them.
+    /// Downloads blobs into a local store and verifies them. After an error, the blobs that have
+    /// arrived are kept.
     pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let mut writer = into.writer()?;
-        let mut large = Vec::new();
+        let fetched = self.fetch_into(&mut writer, blobs).await;
+        fetched.and(writer.commit())
+    }
+
+    async fn fetch_into(&self, writer: &mut BlobWriter<'_>, blobs: &[Digest]) -> Result<(), Error> {
+        let mut large = BTreeMap::new();
         let fetch = |blob: Digest| {
             let shared = self.clone();
             async move { Ok((blob, shared.fetch_small(blob).await?)) }
         };
-        for_each_concurrent(blobs.iter().copied(), fetch, |(blob, bytes)| match bytes {
-            Some(bytes) => writer.append(blob, &bytes, true),
+        for_each_concurrent(MAX_CONCURRENCY, blobs, fetch, |(blob, bytes)| match bytes {
+            Some(bytes) => writer.put_bytes(blob, bytes),
             None => {
-                large.push(blob);
+                large.insert(blob, writer.staged_path(blob));
                 Ok(())
             }
         })
         .await?;
-        for blob in large {
-            self.fetch_large(blob, &mut writer).await?;
-        }
-        writer.commit()
+        let fetch = |blob: Digest| {
+            let (shared, path) = (self.clone(), large[&blob].clone());
+            async move { shared.fetch_large(blob, path).await.map(|()| blob) }
+        };
+        let blobs: Vec<Digest> = large.keys().copied().collect();
+        for_each_concurrent(CONCURRENT_LARGE_BLOBS, &blobs, fetch, |blob| {
+            writer.add_staged(blob);
+            Ok(())
+        })
+        .await
     }
 
     /// Missing blobs are ignored.
@@ -208,7 +222,7 @@ impl SharedStore {
             let shared = self.clone();
             async move { shared.delete(&shared.key(blob)).await }
         };
-        for_each_concurrent(blobs.iter().copied(), remove, |()| Ok(())).await
+        for_each_concurrent(MAX_CONCURRENCY, blobs, remove, |()| Ok(())).await
     }
 
     fn key(&self, blob: Digest) -> Key {
@@ -264,27 +278,6 @@ impl SharedStore {
         Ok(self.store.put(key, bytes.into()).await.map(|_| ()))
     }
 
-    async fn write_parts(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
-        let read_error = |error| Error::storage("read", path, &error);
-        let mut file = File::open(path).map_err(read_error)?;
-        let upload = match self.store.put_multipart(key).await {
-            Ok(upload) => upload,
-            Err(error) => return Ok(Err(error)),
-        };
-        let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES as usize);
-        loop {
-            let mut part = Vec::new();
-            let read = file.by_ref().take(PART_BYTES).read_to_end(&mut part).map_err(read_error)?;
-            if read == 0 {
-                return Ok(parts.finish().await.map(|_| ()));
-            }
-            if let Err(error) = parts.wait_for_capacity(MAX_CONCURRENCY / 4).await {
-                return Ok(Err(error));
-            }
-            parts.write(&part);
-        }
-    }
-
     fn error(&self, operation: &str, error: &StoreError) -> Error {
         errors::error(&self.url, operation, error)
     }
@@ -293,10 +286,16 @@ impl SharedStore {
     pub async fn upload(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         // After a series of new, immediately visible blobs, the next one is probably new too.
         let consecutive_new = AtomicUsize::new(0);
+        let has_md5_tags = Provider::of(&self.url).is_some_and(Provider::has_md5_tags);
+        let large_uploads = Arc::new(Semaphore::new(CONCURRENT_LARGE_BLOBS));
         let send = |blob: Digest| {
             let (shared, path) = (self.clone(), from.path(blob));
-            let is_likely_new = consecutive_new.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
+            let is_likely_new =
+                has_md5_tags && consecutive_new.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
+            let large_uploads = large_uploads.clone();
             async move {
+                let is_large = fs::metadata(&path).is_ok_and(|file| file.len() > PART_BYTES);
+                let _permit = if is_large { large_uploads.acquire().await.ok() } else { None };
                 let is_confirmed = is_likely_new && shared.upload_with_checksum(blob, &path).await;
                 Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
             }
@@ -306,7 +305,7 @@ impl SharedStore {
             consecutive_new.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
             Ok(())
         };
-        for_each_concurrent(blobs.iter().copied(), send, count).await
+        for_each_concurrent(MAX_CONCURRENCY, blobs, send, count).await
     }
 
     /// Uploads a small blob with one request, and returns whether the ETag confirms its checksum.
@@ -333,7 +332,8 @@ impl SharedStore {
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
                 return Ok(false);
             }
-            match self.write(&key, path).await?.map_err(|error| self.error("writing", &error)) {
+            let written = self.write_blob(&key, path, size).await?;
+            match written.map_err(|error| self.error("writing", &error)) {
                 Ok(()) => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
                         return Ok(attempt == 1);
@@ -364,44 +364,12 @@ impl SharedStore {
             };
             failures.push(match object.map(|bytes| (Digest::of(&bytes), bytes)) {
                 Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
-                Ok((hash, _)) => {
-                    self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
-                }
+                Ok((hash, _)) => self.wrong_hash(blob, hash),
                 // A new blob may not be visible everywhere yet.
                 Err(error) => self.read_error(blob, &error),
             });
         }
         Err(self.final_error(blob, failures).await)
-    }
-
-    async fn fetch_large(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<(), Error> {
-        let mut failures = Vec::new();
-        for _ in 0..ATTEMPTS_MAX {
-            match self.fetch_parts(blob, writer).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => writer.discard(blob),
-                Err(error) if error.code == Code::Damaged => failures.push(error),
-                Err(error) => return Err(error),
-            }
-        }
-        Err(self.final_error(blob, failures).await)
-    }
-
-    /// Returns false if the object is missing or truncated.
-    async fn fetch_parts(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<bool, Error> {
-        let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(false) };
-        let (key, mut from) = (self.key(blob), 0);
-        while from < size {
-            let to = size.min(from + PART_BYTES);
-            let part = self.store.get_range(&key, from..to).await;
-            let part = part.map_err(|error| self.read_error(blob, &error))?;
-            if part.len() as u64 != to - from {
-                return Ok(false);
-            }
-            writer.append(blob, &part, to == size)?;
-            from = to;
-        }
-        Ok(true)
     }
 
     /// Returns the last error. If every attempt saw the same wrong hash, the object itself is
@@ -424,7 +392,7 @@ impl SharedStore {
 
     fn read_error(&self, blob: Digest, error: &StoreError) -> Error {
         match error {
-            StoreError::NotFound { .. } if !errors::cause(error).contains("NoSuchBucket") => {
+            StoreError::NotFound { .. } if !errors::is_missing_bucket(error) => {
                 Error::new(Code::NotFound, format!("blob {blob} not found in {}", self.url))
                     .with_help(HELP_RESUBMIT)
                     .with_help(HELP_RETRY_STEP)
@@ -444,7 +412,7 @@ impl SharedStore {
             let shared = self.clone();
             async move { Ok((blob, shared.size_of(blob, Duration::MAX).await?)) }
         };
-        for_each_concurrent(blobs.iter().copied(), stat, |(blob, size)| {
+        for_each_concurrent(MAX_CONCURRENCY, blobs, stat, |(blob, size)| {
             sizes.extend(size.map(|size| (blob, size)));
             Ok(())
         })
@@ -483,13 +451,18 @@ impl SharedStore {
     /// Lists the files in a directory that sort after `name`, in order.
     pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
         let directory = self.file_key(directory);
-        let mut listing = match name {
-            "" => self.store.list(Some(&directory)),
-            name => self.store.list_with_offset(Some(&directory), &directory.clone().join(name)),
+        let offset = (!name.is_empty()).then(|| directory.clone().join(name));
+        let mut listing = match &offset {
+            None => self.store.list(Some(&directory)),
+            Some(offset) => self.store.list_with_offset(Some(&directory), offset),
         };
         let mut names = Vec::new();
         while let Some(file) = listing.next().await {
             let file = file.map_err(|error| self.error("reading", &error))?.location;
+            // Servers that imitate Azure ignore the offset.
+            if offset.as_ref().is_some_and(|offset| file <= *offset) {
+                continue;
+            }
             let parts = file.prefix_match(&directory).into_iter().flatten();
             let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
             names.push(parts.join("/"));
@@ -562,28 +535,14 @@ impl SharedStore {
     }
 }
 
-fn open_bucket(
-    name: &str,
-    endpoint: Option<&str>,
-    retry_timeout: Duration,
-) -> Result<impl ObjectStore, StoreError> {
-    let builder = AmazonS3Builder::from_env().with_bucket_name(name);
-    let builder = match endpoint {
-        Some(endpoint) => builder.with_endpoint(endpoint),
-        None => builder,
-    };
-    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint).unwrap_or_default();
-    let options = ClientOptions::new()
-        .with_allow_http(endpoint.starts_with("http:"))
-        .with_timeout_disabled()
-        .with_read_timeout(READ_TIMEOUT);
-    let retry = RetryConfig { retry_timeout, ..RetryConfig::default() };
-    builder.with_client_options(options).with_retry(retry).build()
+fn joined<T>(result: Result<T, JoinError>) -> Result<T, Error> {
+    result.map_err(|error| Error::new(Code::Internal, format!("a transfer failed: {error}")))
 }
 
 /// Runs `work` for several blobs concurrently, and passes on the results in completion order.
 async fn for_each_concurrent<T, F>(
-    blobs: impl Iterator<Item = Digest>,
+    limit: usize,
+    blobs: &[Digest],
     work: impl Fn(Digest) -> F,
     mut on_result: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error>
@@ -592,26 +551,24 @@ where
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let mut finish = |joined: Result<Result<T, Error>, tokio::task::JoinError>| match joined {
-        Ok(result) => result.and_then(&mut on_result),
-        Err(error) => Err(Error::new(Code::Internal, format!("a transfer failed: {error}"))),
-    };
     for blob in blobs {
-        if tasks.len() == MAX_CONCURRENCY
-            && let Some(joined) = tasks.join_next().await
+        if tasks.len() == limit
+            && let Some(result) = tasks.join_next().await
         {
-            finish(joined)?;
+            on_result(joined(result)??)?;
         }
-        tasks.spawn(work(blob));
+        tasks.spawn(work(*blob));
     }
-    while let Some(joined) = tasks.join_next().await {
-        finish(joined)?;
+    while let Some(result) = tasks.join_next().await {
+        on_result(joined(result)??)?;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use tempfile::TempDir;
 
     use super::*;
@@ -663,10 +620,36 @@ mod tests {
     }
 
     #[test]
+    fn a_corrupt_large_blob_is_refused_and_the_others_are_kept() {
+        let dir = TempDir::new().unwrap();
+        for url in ["memory:".to_owned(), format!("file://{}", dir.path().display())] {
+            let (shared, local) = (SharedStore::open(&url).unwrap(), TempDir::new().unwrap());
+            let local = BlobStore::open(local.path()).unwrap();
+            let mut bytes: Vec<u8> = (0..6).flat_map(|part| vec![part; 7 << 20]).collect();
+            let (large, small) = (Digest::of(&bytes), Digest::of(b"small"));
+            block_on(async {
+                shared.store.put(&shared.key(large), bytes.clone().into()).await.unwrap();
+                shared.fetch(&local, &[large]).await.unwrap();
+                assert!(fs::read(local.path(large)).unwrap() == bytes);
+
+                local.remove(&[large]).unwrap();
+                bytes.truncate(PART_BYTES as usize + 1);
+                shared.store.put(&shared.key(large), bytes.into()).await.unwrap();
+                shared.store.put(&shared.key(small), "small".into()).await.unwrap();
+                let error = shared.fetch(&local, &[large, small]).await.unwrap_err();
+                assert_eq!(error.code, Code::Damaged);
+                assert_eq!(local.list().unwrap(), [small]);
+                assert_eq!(shared.missing(&[large]).await.unwrap(), [large], "it was deleted");
+            });
+        }
+    }
+
+    #[test]
     fn invalid_urls_are_rejected() {
         for (url, message) in [
             ("ftp://x", "unsupported store URL ftp://x"),
             ("s3://", "unsupported store URL s3://"),
+            ("az://a@b/c", "unsupported store URL az://a@b/c"),
             ("file://relative", "unsupported store URL file://relative"),
             ("file:///nowhere/at/all", "directory /nowhere/at/all not found on this host"),
         ] {

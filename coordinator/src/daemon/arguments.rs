@@ -40,9 +40,14 @@ pub struct CoordinatorArguments {
     pub keep_runs: Option<Span>,
     /// Store for code snapshots and artifacts [default: a directory in --data]
     ///
-    /// One of file:///DIRECTORY, s3://BUCKET/PREFIX or memory:
+    /// One of s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY or
+    /// memory:
     #[arg(long, value_name = "URL", global = true)]
     pub store: Option<String>,
+    /// Disk space for cached files of --store, such as 200GB [default: 20GB]
+    #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
+    #[arg(value_parser = dagmar_daemon::config::parse_size)]
+    pub cache_size: Option<u64>,
     #[command(flatten)]
     pub destinations: Destinations,
     /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster

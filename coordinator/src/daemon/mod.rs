@@ -19,6 +19,7 @@ pub use arguments::{CoordinatorAction, CoordinatorArguments};
 use dagmar_api::RunService;
 use dagmar_client::connection::{Address, DEFAULT_PORT, install_crypto_provider};
 use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_runs::RunHistory;
@@ -314,7 +315,8 @@ async fn open_store(
         (Err(error), None) => return Err(error),
     };
     tracing::info!(store = url, "using shared store");
-    Ok(Some(NamedStore { store, id: name }))
+    let cache_bytes_max = arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT);
+    Ok(Some(NamedStore { store, id: name, cache_bytes_max }))
 }
 
 /// The error for a different store at the same URL, typically an empty mount point.

@@ -16,7 +16,6 @@ use std::time::{Instant, SystemTime};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large_value;
-use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_integrations::sinks::BlobLocator;
@@ -47,6 +46,8 @@ pub struct NamedStore {
     pub store: SharedStore,
     /// The identity recorded in the store.
     pub id: String,
+    /// The limit of this coordinator's cache of it.
+    pub cache_bytes_max: u64,
 }
 
 /// The gRPC service on top of a blob store.
@@ -68,7 +69,7 @@ impl ClusterBlobs {
         let store = match &shared {
             Some(shared) => {
                 migrate_to_shared_store(directory, shared, runtime)?;
-                BlobStore::open_cache(directory, BLOB_CACHE_BYTES_MAX)?
+                BlobStore::open_cache(directory, shared.cache_bytes_max)?
             }
             None => BlobStore::open(directory)?,
         };
@@ -471,7 +472,8 @@ mod tests {
             writer.commit().unwrap();
         }
         let store = SharedStore::open(&format!("file://{}", store_dir.path().display())).unwrap();
-        let shared = NamedStore { store: store.clone(), id: "the store".to_owned() };
+        let shared =
+            NamedStore { store: store.clone(), id: "the store".to_owned(), cache_bytes_max: 100 };
         ClusterBlobs::open(&directory, Some(shared), runtime.handle()).unwrap();
         assert_eq!(runtime.block_on(store.missing(&[blob])).unwrap(), []);
     }

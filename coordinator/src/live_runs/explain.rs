@@ -204,6 +204,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Backoff { until, attempt } => {
             format!("attempt {attempt} starts in {}", format_seconds_between(until, now))
         }
+        WaitReason::StagingFailed { worker, reason } => {
+            format!("could not start on worker {worker}: {}", escape_invisible(&reason))
+        }
         WaitReason::Running { worker, attempt, has_started: false, .. } => {
             format!("attempt {attempt} is queued on worker {worker}")
         }

@@ -132,6 +132,15 @@ impl Bucket {
         ClusterSettings { store, variables: self.variables().into(), ..ClusterSettings::default() }
     }
 
+    pub fn put(&self, key: &str, text: &str) {
+        let mut server = TcpStream::connect(&self.address).expect("the proxy listens");
+        let head =
+            format!("PUT /files/{key} HTTP/1.0\r\nHost: s3\r\nContent-Length: {}", text.len());
+        write!(server, "{head}\r\n\r\n{text}").expect("it reads");
+        let response = std::io::read_to_string(server).expect("the server answers");
+        assert!(response.contains(" 200 OK"), "{response}");
+    }
+
     pub fn inject(&self, faults: &[Fault]) {
         self.proxy.faults.lock().expect("not poisoned").extend(faults);
     }

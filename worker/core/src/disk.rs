@@ -25,11 +25,15 @@ pub enum DiskShortage {
     ReadOnly,
 }
 
+/// The default of `--min-free-space` for a disk of this size.
+pub fn default_min_free_bytes(total_bytes: u64) -> u64 {
+    MIN_FREE_BYTES.min(total_bytes / DEFAULT_DIVISOR)
+}
+
 impl FileSystemStats {
     /// Checks the disk against `--min-free-space`, or against the default.
     pub fn shortage(&self, min_free_bytes: Option<u64>) -> Option<DiskShortage> {
-        let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_DIVISOR);
-        let min_free_bytes = min_free_bytes.unwrap_or(default);
+        let min_free_bytes = min_free_bytes.unwrap_or(default_min_free_bytes(self.total_bytes));
         if self.is_read_only {
             Some(DiskShortage::ReadOnly)
         } else if self.free_bytes < min_free_bytes {

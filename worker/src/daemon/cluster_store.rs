@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{self, AddressList, Connection, Credentials};
+use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_proto::convert::{
@@ -20,28 +21,35 @@ use tokio::runtime::Runtime;
 use tonic::{Response, Status};
 
 use crate::run_as;
-use crate::stages::RemoteStore;
+use crate::stages::{RemoteStore, is_transient};
 
-/// How long to wait before retrying a store that this host could not use.
+/// How long files go through the coordinator before this host looks for a usable store again.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// Requests to the coordinator name at most this many blobs, far below the limit of a message.
+const BATCH_BLOBS_MAX: usize = 1_024;
+/// A batch ends after this many bytes. A failed upload repeats only its last batch.
+const BATCH_BYTES: u64 = 256 << 20;
 
 type Service = BlobServiceClient<Connection>;
 
-/// Each call opens its own connection, so that transfers do not delay lease messages.
+/// Has a connection of its own, so that transfers do not delay lease messages.
 pub struct ClusterStore {
     endpoints: AddressList,
     credentials: Credentials,
     runtime: Runtime,
+    /// With the coordinator that was preferred when it was opened.
+    connection: Mutex<Option<(Address, Service)>>,
     cached: Mutex<CachedStore>,
 }
 
 /// The store that the coordinator named last.
 #[derive(Default)]
 struct CachedStore {
-    description: v1::GetStoreResponse,
+    description: Option<v1::GetStoreResponse>,
     store: Option<SharedStore>,
-    /// When this host last failed to use it.
-    failed_at: Option<Instant>,
+    /// Since when this host transfers through the coordinator.
+    bypassed_at: Option<Instant>,
 }
 
 impl ClusterStore {
@@ -49,36 +57,59 @@ impl ClusterStore {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
         let (endpoints, credentials) = (endpoints.clone(), credentials.clone());
-        Ok(ClusterStore { endpoints, credentials, runtime, cached: Mutex::default() })
+        let (connection, cached) = Default::default();
+        Ok(ClusterStore { endpoints, credentials, runtime, connection, cached })
     }
 
-    async fn connect(&self) -> Result<Service, Error> {
-        let connection = connection::connect(&self.endpoints, &self.credentials).await?;
-        Ok(BlobServiceClient::new(connection))
-    }
-
-    /// Makes one unary call, and blocks until it has ended.
-    fn call<T>(
-        &self,
-        rpc: impl AsyncFnOnce(Service) -> Result<Response<T>, Status>,
-    ) -> Result<T, Error> {
+    /// Runs `work`, which must be idempotent, and blocks until it has ended.
+    fn with_service<T>(&self, work: impl AsyncFn(Service) -> Result<T, Error>) -> Result<T, Error> {
+        // The lease stream moves the preference to the leader.
+        let open = lock(&self.connection).clone().filter(|(to, _)| *to == self.endpoints.first());
         self.runtime.block_on(async {
-            let response = rpc(self.connect().await?).await;
-            response.map(Response::into_inner).map_err(|status| from_status(&status))
+            if let Some((_, mut service)) = open {
+                match work(service.clone()).await {
+                    Err(error)
+                        if is_transient(&error)
+                            && service.get_store(v1::GetStoreRequest {}).await.is_err() => {}
+                    result => return result,
+                }
+            }
+            *lock(&self.connection) = None;
+            let connection = connection::connect(&self.endpoints, &self.credentials).await?;
+            let service = BlobServiceClient::new(connection);
+            *lock(&self.connection) = Some((self.endpoints.first(), service.clone()));
+            work(service).await
         })
     }
 
-    /// The shared store, if there is one and this host can use it. The coordinator is asked every
-    /// time, because it may have restarted with a different store.
-    async fn shared_store(&self, service: &mut Service) -> Result<Option<SharedStore>, Error> {
+    /// Makes one unary call.
+    fn call<T>(
+        &self,
+        rpc: impl AsyncFn(Service) -> Result<Response<T>, Status>,
+    ) -> Result<T, Error> {
+        self.with_service(async |service| {
+            rpc(service).await.map(Response::into_inner).map_err(|status| from_status(&status))
+        })
+    }
+
+    /// The result of the last [`current_store`](Self::current_store), while it is fresh.
+    fn known_store(&self) -> Option<(v1::GetStoreResponse, Option<SharedStore>)> {
+        let cached = lock(&self.cached);
+        let is_fresh = cached.bypassed_at.is_none_or(|at| at.elapsed() < RETRY_AFTER);
+        Some((cached.description.clone().filter(|_| is_fresh)?, cached.store.clone()))
+    }
+
+    /// The shared store, if there is one and this host can use it. The coordinator is asked,
+    /// because it may have restarted with a different store.
+    async fn current_store(&self, service: &mut Service) -> Result<Option<SharedStore>, Error> {
+        // The coordinator can transfer the files of any store.
+        if self.known_store().is_some_and(|(_, store)| store.is_none()) {
+            return Ok(None);
+        }
         let description = service.get_store(v1::GetStoreRequest {}).await;
         let description = description.map_err(|status| from_status(&status))?.into_inner();
-        {
-            let cached = lock(&self.cached);
-            let is_fresh = cached.failed_at.is_none_or(|at| at.elapsed() < RETRY_AFTER);
-            if cached.description == description && is_fresh {
-                return Ok(cached.store.clone());
-            }
+        if let Some((_, store)) = self.known_store().filter(|(known, _)| *known == description) {
+            return Ok(store);
         }
         let store = if description.url.is_empty() {
             None
@@ -91,8 +122,9 @@ impl ClusterStore {
                 }
             }
         };
-        let failed_at = (!description.url.is_empty() && store.is_none()).then(Instant::now);
-        *lock(&self.cached) = CachedStore { description, store: store.clone(), failed_at };
+        let bypassed_at = store.is_none().then(Instant::now);
+        *lock(&self.cached) =
+            CachedStore { description: Some(description), store: store.clone(), bypassed_at };
         Ok(store)
     }
 
@@ -104,7 +136,7 @@ impl ClusterStore {
         };
         warn_fallback(error);
         let mut cached = lock(&self.cached);
-        (cached.store, cached.failed_at) = (None, Some(Instant::now()));
+        (cached.store, cached.bypassed_at) = (None, Some(Instant::now()));
         true
     }
 }
@@ -137,15 +169,29 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
 
 impl RemoteStore for ClusterStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        self.runtime.block_on(async {
-            let mut service = self.connect().await?;
-            if let Some(shared) = self.shared_store(&mut service).await? {
-                let fetched = shared.fetch(store, blobs).await;
+        let missing = || Vec::from_iter(blobs.iter().copied().filter(|it| !store.contains(*it)));
+        // A blob is the same in every store, so the current one matters only after a failure.
+        let known = self.known_store().and_then(|(_, shared)| shared);
+        let mut failure = None;
+        if let Some(shared) = &known {
+            let fetched = self.runtime.block_on(shared.fetch(store, blobs));
+            if fetched.is_ok() {
+                return fetched;
+            }
+            self.bypass_if_denied(&fetched);
+            failure = Some((shared.url(), fetched));
+        }
+        self.with_service(async |mut service| {
+            if let Some(shared) = self.current_store(&mut service).await? {
+                let fetched = match &failure {
+                    Some((url, fetched)) if *url == shared.url() => fetched.clone(),
+                    _ => shared.fetch(store, &missing()).await,
+                };
                 if !self.bypass_if_denied(&fetched) {
                     return fetched;
                 }
             }
-            fetch(service, store, blobs).await
+            fetch(service, store, &missing()).await
         })
     }
 
@@ -153,9 +199,8 @@ impl RemoteStore for ClusterStore {
         if blobs.is_empty() {
             return Ok(());
         }
-        self.runtime.block_on(async {
-            let mut service = self.connect().await?;
-            if let Some(shared) = self.shared_store(&mut service).await? {
+        self.with_service(async |mut service| {
+            if let Some(shared) = self.current_store(&mut service).await? {
                 let sent = shared.upload(store, blobs).await;
                 if !self.bypass_if_denied(&sent) {
                     return sent;
@@ -175,52 +220,67 @@ impl RemoteStore for ClusterStore {
             (key.0.to_vec(), file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec()));
         let request =
             v1::PutCheckpointRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
-        self.call(async |mut service| service.put_checkpoint(request).await).map(drop)
+        self.call(async |mut service| service.put_checkpoint(request.clone()).await).map(drop)
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let request = v1::GetCheckpointRequest { key: key.0.to_vec() };
-        let response = self.call(async |mut service| service.get_checkpoint(request).await)?;
+        let response =
+            self.call(async |mut service| service.get_checkpoint(request.clone()).await)?;
         Ok(<[u8; 32]>::try_from(response.digest).ok().map(Digest))
     }
 
     fn put_cache_entry(&self, name: &str, entry: Vec<u8>) -> Result<(), Error> {
         let request = v1::PutCacheEntryRequest { key: name.to_owned(), entry };
-        self.call(async |mut service| service.put_cache_entry(request).await).map(drop)
+        self.call(async |mut service| service.put_cache_entry(request.clone()).await).map(drop)
     }
 
     fn get_cache_entry(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let request = v1::GetCacheEntryRequest { key: name.to_owned() };
-        Ok(self.call(async |mut service| service.get_cache_entry(request).await)?.entry)
+        Ok(self.call(async |mut service| service.get_cache_entry(request.clone()).await)?.entry)
     }
 }
 
 async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-    let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
-    let chunks = service.get_blobs(request).await.map_err(|status| from_status(&status))?;
-    let (mut chunks, mut writer) = (chunks.into_inner(), store.writer()?);
-    while let Some(chunk) = chunks.message().await.map_err(|status| from_status(&status))? {
-        let (blob, bytes, is_last) =
-            blob_chunk_from_wire(chunk).map_err(|it| protocol_error(&it.to_string()))?;
-        writer.append(blob, &bytes, is_last)?;
+    for batch in blobs.chunks(BATCH_BLOBS_MAX) {
+        let request = v1::GetBlobsRequest { digests: digest_bytes(batch.iter().copied()) };
+        let chunks = service.get_blobs(request).await.map_err(|status| from_status(&status))?;
+        let (mut chunks, mut writer) = (chunks.into_inner(), store.writer()?);
+        while let Some(chunk) = chunks.message().await.map_err(|status| from_status(&status))? {
+            let (blob, bytes, is_last) =
+                blob_chunk_from_wire(chunk).map_err(|it| protocol_error(&it.to_string()))?;
+            writer.append(blob, &bytes, is_last)?;
+        }
+        writer.commit()?;
     }
-    writer.commit()
+    Ok(())
 }
 
 async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-    let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
-    let missing = service.find_missing_blobs(request).await;
-    let missing = missing.map_err(|status| from_status(&status))?.into_inner();
-    let missing = digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))?;
-    if missing.is_empty() {
-        return Ok(());
+    for blobs in blobs.chunks(BATCH_BLOBS_MAX) {
+        let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+        let missing = service.find_missing_blobs(request).await;
+        let missing = missing.map_err(|status| from_status(&status))?.into_inner();
+        let missing = digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))?;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (index, blob) in missing.iter().enumerate() {
+            let path = store.path(*blob);
+            bytes += path.metadata().map_err(|error| Error::storage("read", &path, &error))?.len();
+            batch.push((*blob, path));
+            if bytes >= BATCH_BYTES || index + 1 == missing.len() {
+                put_blobs(&mut service, store, std::mem::take(&mut batch)).await?;
+                bytes = 0;
+            }
+        }
     }
-    let files = missing.iter().map(|blob| {
-        let path = store.path(*blob);
-        let file = File::open(&path).map_err(|e| Error::storage("read", &path, &e));
-        file.map(|file| (*blob, file))
-    });
-    let files: Vec<(Digest, File)> = files.collect::<Result<_, _>>()?;
+    Ok(())
+}
+
+async fn put_blobs(
+    service: &mut Service,
+    store: &BlobStore,
+    files: Vec<(Digest, PathBuf)>,
+) -> Result<(), Error> {
     let read_error = Arc::new(Mutex::new(None));
     let sent = service.put_blobs(tokio_stream::iter(chunks(files, read_error.clone()))).await;
     match lock(&read_error).take() {
@@ -229,12 +289,19 @@ async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Resu
     }
 }
 
-/// The chunks of all files. Stops at the first read error and stores it in `read_error`.
+/// The chunks of all files, with one file open at a time. Stops at the first error and stores it in
+/// `read_error`.
 fn chunks(
-    files: Vec<(Digest, File)>,
+    files: Vec<(Digest, PathBuf)>,
     read_error: Arc<Mutex<Option<io::Error>>>,
 ) -> impl Iterator<Item = v1::BlobChunk> {
-    let chunks = files.into_iter().flat_map(|(blob, file)| blob_chunks(blob, file));
+    let chunks = files.into_iter().flat_map(|(blob, path)| {
+        let (file, error) = match File::open(path) {
+            Ok(file) => (Some(file), None),
+            Err(error) => (None, Some(Err(error))),
+        };
+        file.into_iter().flat_map(move |file| blob_chunks(blob, file)).chain(error)
+    });
     chunks.map_while(move |chunk| chunk.map_err(|error| *lock(&read_error) = Some(error)).ok())
 }
 

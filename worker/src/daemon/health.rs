@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::parse_bytes;
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
@@ -61,12 +60,6 @@ impl HealthCheck {
             Some((directory.as_path(), space, space.shortage(self.min_free_bytes)?))
         })
     }
-}
-
-/// Reads the value of `--min-free-space`.
-pub fn parse_min_free_space(text: &str) -> Result<u64, &'static str> {
-    let bytes = if text == "0" { Some(0) } else { parse_bytes(text) };
-    bytes.ok_or("expected a size such as 500MB or 10GB, or 0 for no minimum")
 }
 
 fn measure(directory: &Path) -> Option<FileSystemStats> {

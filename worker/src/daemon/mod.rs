@@ -24,11 +24,12 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
-use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
+use dagmar_common::limits::{CACHE_BYTES_DEFAULT, TERMINATION_GRACE_PERIOD};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_common::trace_ids;
 use dagmar_daemon::log::LogArguments;
-use dagmar_daemon::{clock, host_name, systemd};
+use dagmar_daemon::{clock, config, host_name, systemd};
+use dagmar_storage::bucket::{AllowedInputs, ObjectUrl};
 use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
@@ -44,7 +45,7 @@ use crate::executor::gpus::GpuOffer;
 use crate::executor::process::ExecutorConfig;
 use crate::resources;
 use crate::run_as::RunAs;
-use crate::stages::Stages;
+use crate::stages::{Stages, StorageSettings, single_line};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::secrets;
 use crate::trial_records::{self, Leftovers};
@@ -106,13 +107,32 @@ pub struct WorkerArguments {
     pub lost_after: Option<Span>,
     /// Minimum free disk space in --data for accepting steps, or 0 for no minimum [default: 250MB,
     /// or 5% of a small disk]
-    #[arg(long, value_name = "SIZE", value_parser = health::parse_min_free_space)]
+    #[arg(long, value_name = "SIZE", value_parser = config::parse_size)]
     pub min_free_space: Option<u64>,
+    /// Disk space for cached artifacts and inputs, such as 200GB. Files in use can exceed it
+    /// [default: 20GB]
+    #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", value_parser = config::parse_size)]
+    pub cache_size: Option<u64>,
+    /// Bucket prefix that steps can read as an input, with this worker's credentials, such as
+    /// s3://BUCKET/PREFIX (repeatable) [default: none]
+    #[arg(long, value_name = "URL", env = "DAGMAR_ALLOW_INPUT", value_delimiter = ',')]
+    #[arg(value_parser = parse_allowed_input)]
+    pub allow_input: Vec<ObjectUrl>,
+    /// Let steps read every object that this worker's credentials can read as an input
+    #[arg(long)]
+    pub allow_any_input: bool,
     /// Environment variable of the worker that steps can list in `secrets` (repeatable)
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     #[command(flatten)]
     pub log: LogArguments,
+}
+
+fn parse_allowed_input(text: &str) -> Result<ObjectUrl, String> {
+    if text.contains(['*', '?']) {
+        return Err("expected a prefix, without wildcards or a query".to_owned());
+    }
+    ObjectUrl::parse(text).map_err(|error| single_line(&error))
 }
 
 /// An event that the daemon's loop handles.
@@ -176,7 +196,16 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     // Events sent after the end have no reader.
     let wake = move || waker.send(DaemonEvent::Wake).unwrap_or_default();
     let store = Box::new(cluster_store::ClusterStore::new(&endpoints, &credentials)?);
-    let stages = Stages::isolated(&data_dir, store, run_as.clone(), wake.clone())?;
+    let settings = StorageSettings {
+        allowed_inputs: if arguments.allow_any_input {
+            AllowedInputs::Any
+        } else {
+            AllowedInputs::Below(arguments.allow_input)
+        },
+        cache_bytes_max: arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT),
+        min_free_bytes: arguments.min_free_space,
+    };
+    let stages = Stages::isolated(&data_dir, store, run_as.clone(), settings, wake.clone())?;
     let config = ExecutorConfig { secrets, ..executor_config(&data_dir, gpus, run_as)? };
     let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
     let mut driver = driver.map_err(|error| {

@@ -9,6 +9,7 @@ mod catalog_put;
 mod checkpoints;
 mod copy_pool;
 mod extra_threads;
+mod fetching;
 mod inputs;
 mod jobs;
 mod large_values;
@@ -38,11 +39,12 @@ use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
+pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, objects_dir, single_line};
+pub use workspaces::{error_text, is_staging_failure, is_transient, objects_dir, single_line};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;
@@ -162,11 +164,13 @@ impl Stages {
         data_dir: &Path,
         remote: Box<dyn RemoteStore>,
         run_as: Option<RunAs>,
+        settings: StorageSettings,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
-        Ok(Stages::new(Workspaces::isolated(&root, &data_dir.join("blobs"), remote, run_as)?, wake))
+        let blobs = data_dir.join("blobs");
+        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, run_as, settings)?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.

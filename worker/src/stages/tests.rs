@@ -63,8 +63,14 @@ impl Fixture {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
-        let stages =
-            Stages::isolated(directory.path(), Box::new(remote.clone()), None, wake).unwrap();
+        let stages = Stages::isolated(
+            directory.path(),
+            Box::new(remote.clone()),
+            None,
+            StorageSettings::single_user(),
+            wake,
+        )
+        .unwrap();
         Fixture { directory, stages, woken, fences: HashSet::new() }
     }
 
@@ -179,8 +185,14 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     for fence in ["1", "2", "objects-2"] {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
     }
-    let mut stages =
-        Stages::isolated(directory.path(), Box::new(MemoryStore::default()), None, || {}).unwrap();
+    let mut stages = Stages::isolated(
+        directory.path(),
+        Box::new(MemoryStore::default()),
+        None,
+        StorageSettings::single_user(),
+        || {},
+    )
+    .unwrap();
     stages.remove_stale(|fence| fence == Fence(2));
     let kept = stages.adopt_workspace(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::artifact::{PUT_LINKS_DIR, PathPattern};
@@ -15,16 +15,19 @@ use dagmar_common::graph::Catalog;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
-use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
+use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_common::output::OutputKind;
+use dagmar_storage::bucket::BucketReader;
+use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{Existing, Unpacker, stays_inside};
-use dagmar_storage::{BlobSource, BlobStore, CodeManifest, artifact_mtime};
+use dagmar_storage::{BlobSource, BlobStore, CodeManifest, Download, artifact_mtime};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
+use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
 use super::result_cache::CacheState;
@@ -79,6 +82,13 @@ pub struct Workspaces {
     store: OnceLock<BlobStore>,
     /// None: the local store is the only one, and trials without a project run in place.
     pub(super) remote: Option<Box<dyn RemoteStore>>,
+    /// The limit of the local store, if it is a cache.
+    pub(super) cache_bytes_max: u64,
+    pub(super) min_free_bytes: Option<u64>,
+    buckets: BucketReader,
+    fetches: Fetches,
+    /// Held for reading while outputs are in the cache but not yet in the remote store.
+    pub(super) storing_outputs: RwLock<()>,
     pub(super) results: CacheState,
     /// The owner of prepared workspaces, if that is not the user of this process.
     pub(super) run_as: Option<RunAs>,
@@ -96,12 +106,21 @@ pub struct Workspaces {
 
 impl Workspaces {
     pub fn in_place(root: &Path, workspaces: &Path, blobs: &Path) -> Workspaces {
+        Workspaces::new(root, workspaces, blobs, StorageSettings::single_user())
+    }
+
+    fn new(root: &Path, workspaces: &Path, blobs: &Path, settings: StorageSettings) -> Workspaces {
         Workspaces {
             root: root.to_owned(),
             directory: workspaces.to_owned(),
             blobs: blobs.to_owned(),
             store: OnceLock::new(),
             remote: None,
+            cache_bytes_max: settings.cache_bytes_max,
+            min_free_bytes: settings.min_free_bytes,
+            buckets: BucketReader::new(settings.allowed_inputs),
+            fetches: Fetches::default(),
+            storing_outputs: RwLock::default(),
             results: CacheState::default(),
             run_as: None,
             projects: Mutex::default(),
@@ -119,8 +138,9 @@ impl Workspaces {
         blobs: &Path,
         remote: Box<dyn RemoteStore>,
         run_as: Option<RunAs>,
+        settings: StorageSettings,
     ) -> Result<Workspaces, Error> {
-        let workspaces = Workspaces::in_place(workspaces, workspaces, blobs);
+        let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
         let workspaces = Workspaces { remote: Some(remote), run_as, ..workspaces };
         workspaces.store()?;
         Ok(workspaces)
@@ -183,7 +203,7 @@ impl Workspaces {
         }
         let opened = match self.remote {
             None => BlobStore::open(&self.blobs)?,
-            Some(_) => BlobStore::open_cache(&self.blobs, BLOB_CACHE_BYTES_MAX)?,
+            Some(_) => BlobStore::open_cache(&self.blobs, self.cache_bytes_max)?,
         };
         Ok(self.store.get_or_init(|| opened))
     }
@@ -427,9 +447,8 @@ impl Workspaces {
         let Some(remote) = &self.remote else {
             return blobs.into_iter().try_for_each(|blob| store.read(blob).map(|_| ()));
         };
-        let missing = blobs.into_iter().filter(|blob| store.read(*blob).is_err());
-        let missing: Vec<Digest> = missing.collect();
-        if missing.is_empty() { Ok(()) } else { remote.fetch(store, &missing) }
+        let is_missing = |blob: &Digest| store.read(*blob).is_err();
+        self.fetches.fetch_missing(blobs, is_missing, |missing| remote.fetch(store, missing))
     }
 }
 
@@ -442,6 +461,19 @@ impl BlobSource for Workspaces {
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
         if self.remote.is_some() { self.ensure_local(blobs.iter().copied()) } else { Ok(()) }
+    }
+
+    fn make_room(
+        &self,
+        dir: &Path,
+        files: Footprint,
+        blobs: &HashMap<Digest, u64>,
+    ) -> Result<(), Error> {
+        self.make_room_for(dir, files, blobs)
+    }
+
+    fn download(&self, downloads: &[Download]) -> Result<(), Error> {
+        self.buckets.download(downloads)
     }
 }
 

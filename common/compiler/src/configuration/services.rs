@@ -213,7 +213,7 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
 }
 
 /// Types of stores that are buckets.
-const BUCKET_TYPES: [&str; 4] = ["s3", "minio", "chunked-s3", "chunked-minio"];
+const BUCKET_TYPES: [&str; 6] = ["s3", "gcs", "azure", "minio", "chunked-s3", "chunked-minio"];
 /// runnable's default endpoint for `type: minio`.
 const MINIO_DEFAULT_ENDPOINT: &str = "http://localhost:9002";
 
@@ -418,7 +418,13 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     };
     let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
     let endpoint = endpoint.map(|endpoint| format!("?endpoint={endpoint}"));
-    Some(format!("s3://{name}{}{}", prefix.unwrap_or_default(), endpoint.unwrap_or_default()))
+    let scheme = match kind {
+        "gcs" => "gs",
+        "azure" => "az",
+        _ => "s3",
+    };
+    let (prefix, endpoint) = (prefix.unwrap_or_default(), endpoint.unwrap_or_default());
+    Some(format!("{scheme}://{name}{prefix}{endpoint}"))
 }
 
 fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {

@@ -71,12 +71,16 @@ fn patterns_are_relative_to_the_data_folder() {
 
 #[test]
 fn buckets_are_urls_in_the_run_log() {
+    let locations = |text| {
+        let context = read(&[text]).expect("a valid configuration").run_context();
+        [context.catalog, context.run_log_store].map(|store| store.unwrap().location.unwrap())
+    };
     let text = "catalog: {type: minio, bucket: b}\n\
                 run-log-store: {type: chunked-s3, config: {s3_bucket: logs, prefix: /a/b/}}\n";
-    let context = read(&[text]).expect("a valid configuration").run_context();
-    let locations =
-        [context.catalog, context.run_log_store].map(|store| store.unwrap().location.unwrap());
-    assert_eq!(locations, ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
+    assert_eq!(locations(text), ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
+    let text =
+        "catalog: {type: gcs, bucket: b}\nrun_log_store: {type: azure, bucket: c, prefix: a}";
+    assert_eq!(locations(text), ["gs://b", "az://c/a"]);
 }
 
 #[test]

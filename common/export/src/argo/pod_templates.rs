@@ -18,8 +18,16 @@ const MESSAGE_FILE: &str = "message.txt";
 const INPUT_ANNOTATION_PREFIX: &str = "dagmar-parameter-";
 
 /// Variables that accompany the credentials of a store but are not secret.
-const PUBLIC_VARIABLES: [&str; 4] =
-    ["AWS_REGION", "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
+const PUBLIC_VARIABLES: [&str; 8] = [
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT_URL_S3",
+    "AZURE_STORAGE_ACCOUNT_NAME",
+    "AZURE_STORAGE_ENDPOINT",
+    "AZURE_STORAGE_USE_EMULATOR",
+    "GOOGLE_BASE_URL",
+];
 
 impl Writer<'_> {
     /// The template for steps with this task.

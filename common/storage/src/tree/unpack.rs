@@ -1,5 +1,6 @@
 //! Writes the entries of a tree into a directory.
 
+use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
@@ -8,9 +9,11 @@ use std::time::SystemTime;
 
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 
 use super::contents::HASH_ONLY;
-use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, stays_inside};
+use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, stays_inside};
+use crate::disk_space::Footprint;
 use crate::files::{AtomicFile, Durability};
 use crate::{BlobSource, Download, hash, regular_file};
 
@@ -45,12 +48,66 @@ impl<'a> Unpacker<'a> {
     pub fn unpack(&self, tree: &Tree, into: &Path) -> Result<(), Error> {
         crate::files::create_dir_all(into)?;
         let root = into.canonicalize().map_err(|error| Error::storage("find", into, &error))?;
+        check_identities(tree)?;
+        self.source.make_room(&root, self.footprint(tree, &root), &blob_sizes(tree))?;
         let reader = ContentReader::new(self.source);
         reader.prefetch(tree.files().map(|(_, content)| content))?;
         let mut job = Job { options: *self, root, reader, dir: None, downloads: Vec::new() };
         tree.entries().iter().try_for_each(|entry| job.write(entry))?;
         job.download()
     }
+
+    /// The space that the tree adds to the directory.
+    fn footprint(&self, tree: &Tree, root: &Path) -> Footprint {
+        let is_empty = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_none());
+        let size_in_place = |path: &Path| {
+            if is_empty {
+                None
+            } else {
+                fs::symlink_metadata(root.join(path)).ok().map(|it| it.len())
+            }
+        };
+        let (mut footprint, mut previous) = (Footprint::default(), Path::new(""));
+        for entry in tree.entries() {
+            let new_dirs =
+                entry.path.ancestors().skip(1).take_while(|dir| !previous.starts_with(dir));
+            new_dirs
+                .filter(|dir| size_in_place(dir).is_none())
+                .for_each(|_| footprint.add_entry(0));
+            let size = entry.content().map_or(0, |content| content.size);
+            match size_in_place(&entry.path) {
+                None => footprint.add_entry(size),
+                // The file stays, or frees its space when it is replaced.
+                Some(old) => {
+                    footprint.add(Footprint { bytes: size.saturating_sub(old), inodes: 0 })
+                }
+            }
+            previous = &entry.path;
+        }
+        footprint
+    }
+}
+
+fn blob_sizes(tree: &Tree) -> HashMap<Digest, u64> {
+    let mut sizes = HashMap::new();
+    for (_, content) in tree.files() {
+        sizes.extend(match &content.location {
+            FileLocation::Blob => Some((content.hash, content.size)),
+            FileLocation::Packed { pack, .. } => Some((pack.blob, pack.size.into())),
+            FileLocation::Bucket(_) | FileLocation::Unstored => None,
+        });
+    }
+    sizes
+}
+
+/// Caches know files by their hash, so an object must not claim the hash of other data.
+fn check_identities(tree: &Tree) -> Result<(), Error> {
+    tree.files().try_for_each(|(path, content)| match &content.location {
+        FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
+            Err(invalid(format!("`{}` does not have the hash of its object", display_path(path))))
+        }
+        _ => Ok(()),
+    })
 }
 
 struct Job<'a> {
@@ -228,4 +285,47 @@ fn has_content(path: &Path, found: &fs::Metadata, content: &FileContent) -> bool
     found.is_file()
         && found.len() == content.size
         && regular_file::open(path).and_then(hash).is_ok_and(|found| found == content.hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use dagmar_common::data::BucketObject;
+
+    use super::*;
+    use crate::BlobStore;
+
+    fn file(path: &str, size: u64, location: FileLocation) -> Entry {
+        let hash = Digest::of(path.as_bytes());
+        Entry::file(path, FileContent { hash, size, is_executable: false, location })
+    }
+
+    #[test]
+    fn only_what_is_not_in_place_needs_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&dir.path().join("store")).unwrap();
+        let files = [("a/b/1", 1), ("a/b/2", 4_097), ("a/c/3", 0), ("here", 5)];
+        let tree = Tree::new(files.map(|(path, size)| file(path, size, FileLocation::Blob)).into());
+        fs::write(dir.path().join("here"), "12345").unwrap();
+        let footprint = Unpacker::new(&store, Existing::Keep).footprint(&tree.unwrap(), dir.path());
+        assert_eq!(footprint, Footprint { bytes: 3 * 4_096, inodes: 6 });
+    }
+
+    #[test]
+    fn nothing_is_written_of_a_tree_that_is_too_large_or_forged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, into) = (BlobStore::open(dir.path()).unwrap(), dir.path().join("into"));
+        let object =
+            BucketObject { url: "s3://b/k".into(), e_tag: Some("1".into()), version: None };
+        for (entry, code) in [
+            (file("a/huge", u64::MAX, FileLocation::Blob), Code::Storage),
+            (file("a/forged", 1, FileLocation::Bucket(Arc::new(object))), Code::BadProject),
+        ] {
+            let tree = Tree::new(vec![entry]).unwrap();
+            let error =
+                Unpacker::new(&store, Existing::ReplaceAll).unpack(&tree, &into).unwrap_err();
+            assert_eq!((error.code, fs::read_dir(&into).unwrap().count()), (code, 0));
+        }
+    }
 }

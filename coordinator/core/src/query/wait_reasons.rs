@@ -50,6 +50,11 @@ pub enum WaitReason {
         until: LogTime,
         attempt: u32,
     },
+    /// Follows the reason for which the step waits now.
+    StagingFailed {
+        worker: Arc<str>,
+        reason: Arc<str>,
+    },
     Running {
         worker: Arc<str>,
         attempt: u32,
@@ -305,6 +310,13 @@ fn add_node_reasons(
             reasons.push(WaitReason::Items { noun, open, ended, failed, count });
         }
         status => reasons.push(WaitReason::Ended { status }),
+    }
+    if matches!(node.status, NodeStatus::Waiting | NodeStatus::Ready)
+        && let Some(avoidance) = run.avoidances.get(&row)
+        && let Some((worker, reason)) = &avoidance.last_staging_failure
+    {
+        let worker = state.workers.get(*worker).name.clone();
+        reasons.push(WaitReason::StagingFailed { worker, reason: reason.clone() });
     }
 }
 

@@ -71,6 +71,7 @@ impl RunTurn<'_> {
         node.flags.clear(NodeFlags::ISOLATED);
         if let Some(avoidance) = self.run.avoidances.get_mut(&row) {
             avoidance.staging_failures = 0;
+            avoidance.last_staging_failure = None;
         }
         u32::from(node.failed_attempts)
     }

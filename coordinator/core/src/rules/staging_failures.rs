@@ -33,6 +33,7 @@ impl RunTurn<'_> {
     pub(super) fn on_staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> AfterExpiry {
         let avoidance = self.run.avoidances.entry(lease.node).or_default();
         avoidance.staging_failures += 1;
+        avoidance.last_staging_failure = Some((lease.worker, reason.into()));
         let failures = avoidance.staging_failures;
         if failures > self.ruleset.staging_failures {
             self.add_staging_failure(lease, &format!("staging failed {failures} times: {reason}"));

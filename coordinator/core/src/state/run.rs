@@ -137,6 +137,8 @@ pub(crate) struct Avoidance {
     pub until: LogTime,
     /// Staging failures since the last attempt.
     pub staging_failures: u32,
+    /// The worker and the reason of the latest one.
+    pub last_staging_failure: Option<(WorkerNo, Arc<str>)>,
 }
 
 /// Why a run was stopped.

@@ -214,7 +214,7 @@ impl Pack for StoredContext {
     }
 }
 
-fields!(Avoidance { workers, until, staging_failures });
+fields!(Avoidance { workers, until, staging_failures, last_staging_failure });
 fields!(MemoryIncrease { queue, memory, extra_attempts });
 fields!(ReadyQueue { class, head, tail, len, key, isolated });
 fields!(WorkerRow {

@@ -111,6 +111,21 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
 }
 
 #[test]
+fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
+    let (mut harness, run) = setup(&[WORKER, OTHER_WORKER], &[task("a"), task("b")]);
+    let (first, other) = (worker_of(&harness, "a").unwrap(), worker_of(&harness, "b"));
+    let worker = harness.state.worker(harness.state.lease(harness.fence("a")).unwrap().worker);
+    let worker = worker.unwrap().name.clone();
+    fail_staging(&mut harness, "a");
+    let failure = WaitReason::StagingFailed { worker, reason: "no space left".into() };
+    assert_eq!(harness.wait_reasons(run, Some("a")).last(), Some(&failure));
+    finish(&mut harness, "b", TrialStatus::Succeeded);
+    assert_ne!(other, Some(first));
+    assert_eq!(worker_of(&harness, "a"), other);
+    assert!(!harness.wait_reasons(run, Some("a")).contains(&failure));
+}
+
+#[test]
 fn each_attempt_has_its_own_staging_failures() {
     let (mut harness, run) = setup(&[WORKER], &[task("a").attempts(2)]);
     for ending in [FAILED, TrialStatus::Succeeded] {

@@ -24,7 +24,14 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
     let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
-    let mut stages = Stages::isolated(directory.path(), Box::new(remote), run_as, || ()).unwrap();
+    let mut stages = Stages::isolated(
+        directory.path(),
+        Box::new(remote),
+        run_as,
+        StorageSettings::single_user(),
+        || (),
+    )
+    .unwrap();
     let ((job_queue, _), workspaces) =
         (stages.unstarted_channels.take().unwrap(), &stages.workspaces);
     let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);

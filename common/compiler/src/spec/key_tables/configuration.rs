@@ -41,7 +41,7 @@ pub const CONFIGURATION: Keys = Keys {
             "run_log_store",
             Mapping(&SERVICE),
             "Where a copy of the run log is written when a run ends: `file-system`, `s3`, \
-             `minio`, `database`, or `exec:NAME` for a plugin.",
+             `gcs`, `azure`, `minio`, `database`, or `exec:NAME` for a plugin.",
         )
         .aliases(&["run-log-store"])
         .default("no copy")
@@ -50,8 +50,8 @@ pub const CONFIGURATION: Keys = Keys {
             "catalog",
             Mapping(&SERVICE),
             "Where a copy of the artifacts is written when a run ends: `file-system`, `s3`, \
-             `minio`, or `exec:NAME` for a plugin. With `do-nothing`, a local run records only \
-             their hashes.",
+             `gcs`, `azure`, `minio`, or `exec:NAME` for a plugin. With `do-nothing`, a local run \
+             records only their hashes.",
         )
         .default("no copy")
         .guide("guides/artifacts"),
@@ -259,8 +259,8 @@ pub const ARGO: Keys = Keys {
         key(
             "store",
             Text,
-            "The store through which steps share results: `s3://BUCKET/PREFIX`, or \
-             `file:///DIRECTORY` on a volume.",
+            "The store through which steps share results: `s3://BUCKET/PREFIX`, \
+             `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or `file:///DIRECTORY` on a volume.",
         )
         .default("the bucket of `run_log_store`"),
         key("output_file", Text, "The file that `dagmar run` writes.")
@@ -424,24 +424,26 @@ pub const STORE: Keys = Keys {
 
 pub const BUCKET: Keys = Keys {
     guide: Some("guides/integrations"),
-    types: &["s3", "minio", "chunked-s3", "chunked-minio"],
+    types: &["s3", "gcs", "azure", "minio", "chunked-s3", "chunked-minio"],
     own: &[
         TYPE,
-        key("bucket", Text, "The name of the bucket.").aliases(&["s3_bucket"]).required(),
+        key("bucket", Text, "The name of the bucket, or of the container in Azure.")
+            .aliases(&["s3_bucket"])
+            .required(),
         key("prefix", Text, "A prefix for the names of all objects."),
         key(
             "endpoint_url",
             Text,
-            "The URL of the server. The default is `AWS_ENDPOINT_URL` or Amazon S3 for `s3`, and \
-             `http://localhost:9002` for `minio`.",
+            "The URL of the server. The default comes from the provider's environment variables; \
+             for `minio` it is `http://localhost:9002`.",
         ),
         COMPUTE_DATA_FOLDER,
     ],
     ..Keys::new(
         "bucket",
         "Object store",
-        "A `run_log_store` or `catalog` in an S3-compatible bucket, for local and exported runs. \
-         Credentials come from the usual AWS environment variables or the machine's role.",
+        "A `run_log_store` or `catalog` in a bucket, for local and exported runs. Credentials come \
+         from the provider's environment variables or the machine's identity.",
     )
 };
 

@@ -10,10 +10,16 @@ dagmar_addresses: >-
   {{ hostvars[host].ansible_host | default(host) }}:{{ dagmar_port }}{{ '' if loop.last else ',' }}
   {%- endfor -%}
 
-# The object store, required with three coordinators: s3://BUCKET/PREFIX. Put its credentials,
-# such as AWS_ACCESS_KEY_ID, in dagmar_environment.
+# The object store, required with three coordinators: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or
+# az://CONTAINER/PREFIX. Put its credentials, such as AWS_ACCESS_KEY_ID, in dagmar_environment.
 dagmar_store: ""
 dagmar_environment: {}
+
+# The bucket prefixes that steps can read as inputs, such as [s3://BUCKET/PREFIX].
+dagmar_allowed_inputs: []
+
+# The disk space for each worker's cached files, such as 200GB. The default is 20GB.
+dagmar_cache_size: ""
 
 # Extra flags for `dagmar coordinator` and `dagmar worker`.
 dagmar_coordinator_options: ""

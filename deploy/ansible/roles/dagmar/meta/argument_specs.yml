@@ -17,6 +17,13 @@ argument_specs:
       dagmar_environment:
         description: Environment variables for the services, such as object store credentials.
         type: dict
+      dagmar_allowed_inputs:
+        description: Bucket prefixes that steps can read as inputs.
+        type: list
+        elements: str
+      dagmar_cache_size:
+        description: Disk space for each worker's cached files, such as 200GB.
+        type: str
       dagmar_coordinator_options:
         description: Extra flags for `dagmar coordinator`.
         type: str

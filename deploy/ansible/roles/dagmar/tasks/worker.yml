@@ -7,7 +7,10 @@
     dagmar_home: /var/lib/dagmar-worker/work
     dagmar_start_marker: /var/lib/dagmar-worker/worker
     dagmar_options: >-
-      --join {{ dagmar_addresses }} --token-file /etc/dagmar/token {{ dagmar_worker_options }}
+      --join {{ dagmar_addresses }} --token-file /etc/dagmar/token
+      {{ '--cache-size ' ~ dagmar_cache_size if dagmar_cache_size else '' }}
+      {{ '--allow-input ' ~ dagmar_allowed_inputs | join(',') if dagmar_allowed_inputs else '' }}
+      {{ dagmar_worker_options }}
 
 - name: Look for the certificate of this worker
   ansible.builtin.stat:

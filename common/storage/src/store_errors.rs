@@ -5,34 +5,42 @@ use std::io::{self, ErrorKind};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use object_store::Error as StoreError;
 
+use crate::bucket::Provider;
+
 /// Servers may respond with a whole HTML page.
 const CAUSE_CHARACTERS_MAX: usize = 300;
 
 /// How servers report expired credentials.
-const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "token has expired"];
-const CLOCK_SKEW: &str = "RequestTimeTooSkewed";
+const EXPIRED: [&str; 5] = [
+    "ExpiredToken",
+    "TokenRefreshRequired",
+    "token has expired",
+    "ExpiredAuthenticationToken",
+    "Signature not valid in the specified time frame",
+];
+const CLOCK_SKEW: [&str; 2] = ["RequestTimeTooSkewed", "Request date header too old"];
+const MISSING_BUCKET: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 
 /// `operation` is writing, reading, listing or removing.
 pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
     let reason = cause(error);
     let error_with = |code, message: String| Error::new(code, message).with_detail(&reason);
-    if reason.contains(CLOCK_SKEW) {
+    let provider = Provider::of(url);
+    if mentions(error, &CLOCK_SKEW) {
         return error_with(
             Code::Forbidden,
             format!("{url} rejected the request because this host's clock is wrong"),
         )
         .with_help("timedatectl set-ntp true    then run the command again");
     }
-    if EXPIRED.iter().any(|marker| reason.contains(marker)) {
+    if let Some(provider) = provider.filter(|_| mentions(error, &EXPIRED)) {
         return error_with(
             Code::Forbidden,
             format!("this host's credentials for {url} have expired"),
         )
-        .with_help(
-            "renew AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, then restart \
-             the process",
-        );
+        .with_help(format!("renew {}, then restart the process", provider.expiring_variables()));
     }
+    let credentials_help = provider.map_or(HELP_DIRECTORY, Provider::credentials_help);
     let denied_message = || format!("access denied while {operation} objects in {url}");
     match error {
         _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::PermissionDenied) => {
@@ -44,24 +52,36 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
                 .with_help("free up space in the store")
         }
         StoreError::PermissionDenied { .. } => {
-            error_with(Code::Forbidden, denied_message()).with_help(HELP_CREDENTIALS)
+            error_with(Code::Forbidden, denied_message()).with_help(credentials_help)
         }
         StoreError::Unauthenticated { .. } => {
             error_with(Code::Forbidden, format!("{url} rejected this host's credentials"))
-                .with_help(HELP_CREDENTIALS)
+                .with_help(credentials_help)
         }
         StoreError::NotFound { .. } => {
             error_with(Code::NotFound, format!("object or bucket not found in {url}"))
                 .with_help("create the bucket, or use another one")
         }
         _ => error_with(Code::Unreachable, format!("error while {operation} objects in {url}"))
-            .with_help(HELP_ENDPOINT),
+            .with_help(endpoint_help(url)),
     }
 }
 
-const HELP_CREDENTIALS: &str =
-    "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or this host's IAM role";
-const HELP_ENDPOINT: &str = "check AWS_ENDPOINT_URL and AWS_REGION";
+const HELP_DIRECTORY: &str = "check that the store's directory is mounted and writable";
+
+pub fn endpoint_help(url: &str) -> &'static str {
+    Provider::of(url).map_or(HELP_DIRECTORY, Provider::endpoint_help)
+}
+
+pub fn is_missing_bucket(error: &StoreError) -> bool {
+    mentions(error, &MISSING_BUCKET)
+}
+
+/// The client passes on a server's error codes only as the body of the response.
+fn mentions(error: &StoreError, codes: &[&str]) -> bool {
+    let response = chain(error).last().map_or_else(String::new, ToString::to_string);
+    codes.iter().any(|code| response.contains(code))
+}
 
 fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |source| {

@@ -1,0 +1,190 @@
+//! Records which versions of objects an input consists of.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::data::{BucketObject, FileContent, FileLocation};
+use dagmar_common::error::{Code, Error, escape_invisible};
+use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path as Key;
+use object_store::{Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreExt};
+
+use super::url::UNSUPPORTED_KEY;
+use super::{CONCURRENT_REQUESTS, ObjectUrl, runtime, unquoted};
+use crate::store_errors;
+use crate::tree::{Entry, EntryKind, Tree, too_large};
+
+/// The longest file name on Linux.
+const NAME_BYTES_MAX: usize = 255;
+
+/// Lists the objects below a prefix. Blocks; call it outside an async runtime.
+pub fn pin_dir(url: &str) -> Result<Tree, Error> {
+    let url = parse_input(url)?;
+    runtime()?.block_on(list(&*url.open_bucket()?, &url))
+}
+
+/// Looks up one object. Blocks; call it outside an async runtime.
+pub fn pin_file(url: &str) -> Result<FileContent, Error> {
+    let url = parse_input(url)?;
+    runtime()?.block_on(look_up(&*url.open_bucket()?, &url))
+}
+
+fn parse_input(text: &str) -> Result<ObjectUrl, Error> {
+    // The URL of a store can have one. Here it would be a part of the key, and match nothing.
+    if text.contains("?endpoint=") {
+        return Err(Error::new(Code::Usage, format!("invalid input URL {text}"))
+            .with_detail("the endpoint of an input comes from the environment of each host"));
+    }
+    ObjectUrl::parse(text)
+}
+
+pub(super) async fn look_up(
+    store: &dyn ObjectStore,
+    url: &ObjectUrl,
+) -> Result<FileContent, Error> {
+    if let Some(object) = head(store, url, &url.key).await? {
+        return pin(url, object);
+    }
+    let error = Error::new(Code::NotFound, format!("object {url} not found"));
+    Err(match store.list(Some(&url.key)).next().await {
+        Some(Ok(_)) => error
+            .with_detail("it is a prefix of other objects")
+            .with_help("`type: dir` for the parameter"),
+        _ => error,
+    })
+}
+
+pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tree, Error> {
+    let (mut entries, mut name_bytes) = (Vec::new(), 0);
+    let mut objects = store.list(Some(&url.key));
+    while let Some(object) = objects.next().await {
+        let object = object.map_err(|error| list_error(url, &error))?;
+        let Some(path) = relative_path(url, &object.location)? else { continue };
+        name_bytes += path.len() + object.location.as_ref().len();
+        if entries.len() == TREE_ENTRIES_MAX || name_bytes > TREE_NAMES_BYTES_MAX {
+            return Err(too_large().at(url.to_string()));
+        }
+        entries.push(Entry::file(path, pin(url, object)?));
+    }
+    if entries.is_empty() {
+        let error = Error::new(Code::NotFound, format!("no objects found below {url}"));
+        return Err(match head(store, url, &url.key).await {
+            Ok(Some(_)) => error
+                .with_detail("it is a single object")
+                .with_help("`type: file` for the parameter"),
+            _ => error.with_help("check the prefix; it must end at a `/` in the keys"),
+        });
+    }
+    drop_parent_markers(url, &mut entries)?;
+    find_empty_directories(store, url, &mut entries).await?;
+    Tree::new(entries).map_err(|error| error.at(url.to_string()))
+}
+
+/// None for the marker of the prefix itself.
+fn relative_path(url: &ObjectUrl, key: &Key) -> Result<Option<String>, Error> {
+    let names: Vec<_> = key.prefix_match(&url.key).into_iter().flatten().collect();
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+        return Err(not_a_directory(url)
+            .with_detail(format!("`{key}` has a name of more than {NAME_BYTES_MAX} bytes")));
+    }
+    Ok((!names.is_empty()).then(|| names.join("/")))
+}
+
+fn is_empty_file(entry: &Entry) -> bool {
+    entry.content().is_some_and(|content| content.size == 0)
+}
+
+/// Consoles and Hadoop mark a directory with an empty object, `DIR/` or `DIR`. Both are listed as
+/// `DIR`. This sorts the entries, and removes the markers of directories that are not empty.
+fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), Error> {
+    entries.sort_unstable_by(|a, b| {
+        a.path.cmp(&b.path).then_with(|| is_empty_file(b).cmp(&is_empty_file(a)))
+    });
+    let mut conflict = None;
+    entries.dedup_by(|next, kept| {
+        if !next.path.starts_with(&kept.path) {
+            return false;
+        }
+        if !is_empty_file(kept) {
+            conflict.get_or_insert_with(|| kept.path.clone());
+        }
+        std::mem::swap(next, kept);
+        true
+    });
+    conflict.map_or(Ok(()), |path| {
+        Err(not_a_directory(url)
+            .with_detail(format!("`{}` is both an object and a prefix", path.display()))
+            .with_help("rename one of them, or pass a longer prefix"))
+    })
+}
+
+/// Only a request can tell the marker of an empty directory from an empty file.
+async fn find_empty_directories(
+    store: &dyn ObjectStore,
+    url: &ObjectUrl,
+    entries: &mut [Entry],
+) -> Result<(), Error> {
+    let empty = entries.iter().enumerate().filter(|(_, entry)| is_empty_file(entry));
+    let markers: HashSet<usize> = stream::iter(empty)
+        .map(|(index, entry)| async move {
+            let object = head(store, url, &key_of(url, &entry.path)?).await?;
+            Ok::<_, Error>(object.is_none().then_some(index))
+        })
+        .buffer_unordered(CONCURRENT_REQUESTS)
+        .try_filter_map(|marker| std::future::ready(Ok(marker)))
+        .try_collect()
+        .await?;
+    markers.into_iter().for_each(|index| entries[index].kind = EntryKind::EmptyDir);
+    Ok(())
+}
+
+fn key_of(url: &ObjectUrl, path: &Path) -> Result<Key, Error> {
+    let key = Key::parse(format!("{}/{}", url.key, path.display()));
+    key.map_err(|error| list_error(url, &error.into()))
+}
+
+async fn head(
+    store: &dyn ObjectStore,
+    url: &ObjectUrl,
+    key: &Key,
+) -> Result<Option<ObjectMeta>, Error> {
+    if key.is_root() {
+        return Ok(None);
+    }
+    match store.head(key).await {
+        Ok(object) => Ok(Some(object)),
+        Err(StoreError::NotFound { .. }) => Ok(None),
+        Err(error) => Err(store_errors::error(&url.to_string(), "reading", &error)),
+    }
+}
+
+fn pin(input: &ObjectUrl, object: ObjectMeta) -> Result<FileContent, Error> {
+    let ObjectMeta { location, size, e_tag, version, .. } = object;
+    let url = format!("{}/{location}", input.bucket);
+    if e_tag.is_none() && version.is_none() {
+        return Err(Error::new(Code::BadProject, format!("cannot pin {url}"))
+            .with_detail("the server reports neither an ETag nor a version")
+            .with_help("download the data, and pass its path"));
+    }
+    let e_tag = e_tag.map(|e_tag| unquoted(&e_tag).to_owned());
+    let object = BucketObject { url, e_tag, version };
+    let hash = object.identity(size);
+    let location = FileLocation::Bucket(Arc::new(object));
+    Ok(FileContent { hash, size, is_executable: false, location })
+}
+
+fn list_error(url: &ObjectUrl, error: &StoreError) -> Error {
+    match error {
+        StoreError::InvalidPath { source } => not_a_directory(url)
+            .with_detail(escape_invisible(&source.to_string()))
+            .with_detail(UNSUPPORTED_KEY),
+        _ => store_errors::error(&url.to_string(), "listing", error),
+    }
+}
+
+fn not_a_directory(url: &ObjectUrl) -> Error {
+    Error::new(Code::BadProject, format!("cannot use {url} as a directory"))
+}

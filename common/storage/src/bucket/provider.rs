@@ -1,0 +1,145 @@
+//! What differs between providers: URL schemes, clients, and the variables that configure them.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::{ClientOptions, Error as StoreError, ObjectStore, RetryConfig};
+
+/// A request is retried if its response stalls for this long.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Provider {
+    S3,
+    Google,
+    Azure,
+}
+
+impl Provider {
+    pub fn of(url: &str) -> Option<Provider> {
+        let providers = [Provider::S3, Provider::Google, Provider::Azure];
+        providers.into_iter().find(|provider| url.starts_with(provider.scheme()))
+    }
+
+    fn scheme(self) -> &'static str {
+        match self {
+            Provider::S3 => "s3://",
+            Provider::Google => "gs://",
+            Provider::Azure => "az://",
+        }
+    }
+
+    /// Whether the ETag of an object that was uploaded with one request is usually its MD5.
+    pub fn has_md5_tags(self) -> bool {
+        self != Provider::Azure
+    }
+
+    pub fn credentials_help(self) -> &'static str {
+        match self {
+            Provider::S3 => {
+                "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or this host's IAM role"
+            }
+            Provider::Google => {
+                "check GOOGLE_APPLICATION_CREDENTIALS, or this host's service account"
+            }
+            Provider::Azure => {
+                "check AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY, or this host's \
+                 managed identity"
+            }
+        }
+    }
+
+    pub fn endpoint_help(self) -> &'static str {
+        match self {
+            Provider::S3 => "check AWS_ENDPOINT_URL, AWS_REGION and the credentials",
+            Provider::Google => "check GOOGLE_APPLICATION_CREDENTIALS and the network",
+            Provider::Azure => {
+                "check AZURE_STORAGE_ACCOUNT_NAME, AZURE_STORAGE_ENDPOINT and the credentials"
+            }
+        }
+    }
+
+    /// The variables that hold temporary credentials.
+    pub fn expiring_variables(self) -> &'static str {
+        match self {
+            Provider::S3 => "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN",
+            Provider::Google => "GOOGLE_BEARER_TOKEN",
+            Provider::Azure => "AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_TOKEN",
+        }
+    }
+}
+
+/// A bucket, or a container of Azure.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Bucket {
+    pub provider: Provider,
+    name: String,
+}
+
+impl Bucket {
+    /// Splits a URL into its bucket and the rest, without the slash between them.
+    pub fn split(url: &str) -> Option<(Bucket, &str)> {
+        let provider = Provider::of(url)?;
+        let location = &url[provider.scheme().len()..];
+        let (name, rest) = location.split_once('/').unwrap_or((location, ""));
+        // Clients put the name into host names and paths without escaping it.
+        let is_name = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        is_name.then(|| (Bucket { provider, name: name.to_owned() }, rest))
+    }
+
+    /// Creates a client without sending a request. Credentials come from the environment or the
+    /// identity of this host, and so does the default endpoint.
+    pub fn open(
+        &self,
+        endpoint: Option<&str>,
+        retry_timeout: Duration,
+    ) -> Result<Arc<dyn ObjectStore>, StoreError> {
+        let retry = RetryConfig { retry_timeout, ..RetryConfig::default() };
+        let options = |endpoint: Option<String>| {
+            ClientOptions::new()
+                .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
+                .with_timeout_disabled()
+                .with_read_timeout(READ_TIMEOUT)
+        };
+        Ok(match self.provider {
+            Provider::S3 => {
+                let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.name);
+                if let Some(endpoint) = endpoint {
+                    builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
+                }
+                let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
+                let endpoint = endpoint.or(builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+            }
+            Provider::Google => {
+                let mut builder =
+                    GoogleCloudStorageBuilder::from_env().with_bucket_name(&self.name);
+                if let Some(endpoint) = endpoint {
+                    builder = builder.with_base_url(endpoint);
+                }
+                let endpoint = builder.get_config_value(&GoogleConfigKey::BaseUrl);
+                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+            }
+            Provider::Azure => {
+                let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&self.name);
+                if let Some(endpoint) = endpoint {
+                    builder = builder.with_endpoint(endpoint.to_owned());
+                }
+                let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
+                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+            }
+        })
+    }
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.provider.scheme(), self.name)
+    }
+}

@@ -1,0 +1,157 @@
+//! Transfers of files that are too large for one request.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use object_store::path::Path as Key;
+use object_store::{Error as StoreError, ObjectStoreExt, WriteMultipart};
+use sha2::{Digest as _, Sha256};
+use tokio::task::spawn_blocking;
+
+use super::{ATTEMPTS_MAX, PART_BYTES, SharedStore, joined};
+use crate::files::{self, AtomicFile, Durability};
+use crate::hash;
+
+/// The parts of one file that are in flight.
+const CONCURRENT_PARTS: usize = 4;
+/// The limit of S3 and GCS for one upload.
+const PARTS_MAX: u64 = 10_000;
+
+impl SharedStore {
+    /// The outer error comes from reading the local file.
+    pub(super) async fn write_parts(
+        &self,
+        key: &Key,
+        path: &Path,
+    ) -> Result<Result<(), StoreError>, Error> {
+        let read_error = |error| Error::storage("read", path, &error);
+        let mut file = File::open(path).map_err(read_error)?;
+        let size = file.metadata().map_err(read_error)?.len();
+        let part_bytes = PART_BYTES.max(size.div_ceil(PARTS_MAX));
+        let upload = match self.store.put_multipart(key).await {
+            Ok(upload) => upload,
+            Err(error) => return Ok(Err(error)),
+        };
+        let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes as usize);
+        loop {
+            let mut part = Vec::with_capacity(part_bytes as usize);
+            let read = Read::by_ref(&mut file).take(part_bytes).read_to_end(&mut part);
+            if read.map_err(read_error)? == 0 {
+                return Ok(parts.finish().await.map(|_| ()));
+            }
+            if let Err(error) = parts.wait_for_capacity(CONCURRENT_PARTS).await {
+                return Ok(Err(error));
+            }
+            parts.put(part.into());
+        }
+    }
+
+    /// Uploads a blob. For a directory the kernel copies it, or only adds a reference to its blocks.
+    pub(super) async fn write_blob(
+        &self,
+        key: &Key,
+        path: &Path,
+        size: u64,
+    ) -> Result<Result<(), StoreError>, Error> {
+        let Some(directory) = self.directory.as_ref().filter(|_| size > PART_BYTES) else {
+            return self.write(key, path).await;
+        };
+        let source = File::open(path).map_err(|error| Error::storage("read", path, &error))?;
+        let to = directory.join(key.as_ref());
+        let copied = joined(spawn_blocking(move || copy_durably(source, &to)).await)?;
+        Ok(copied.map_err(directory_error))
+    }
+
+    /// Downloads a blob into a file, and verifies it.
+    pub(super) async fn fetch_large(&self, blob: Digest, to: PathBuf) -> Result<(), Error> {
+        let mut failures = Vec::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let fetched = match &self.directory {
+                Some(directory) => {
+                    self.copy_out(directory.join(self.key(blob).as_ref()), to.clone()).await?
+                }
+                None => self.fetch_parts(blob, &to).await?,
+            };
+            match fetched {
+                Some(hash) if hash == blob => return Ok(()),
+                Some(hash) => failures.push(self.wrong_hash(blob, hash)),
+                None => {}
+            }
+        }
+        Err(self.final_error(blob, failures).await)
+    }
+
+    /// Returns the hash of the copy; None if the file is missing.
+    async fn copy_out(&self, from: PathBuf, to: PathBuf) -> Result<Option<Digest>, Error> {
+        let mut source = match File::open(from) {
+            Ok(source) => source,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(self.error("reading", &directory_error(error)));
+            }
+        };
+        let copy_and_hash = move || {
+            let mut options = File::options();
+            let options = options.read(true).write(true).create(true).truncate(true);
+            let hashed = options.open(&to).and_then(|mut copy| {
+                io::copy(&mut source, &mut copy)?;
+                copy.rewind()?;
+                hash(copy)
+            });
+            hashed.map(Some).map_err(|error| Error::storage("copy a blob to", &to, &error))
+        };
+        joined(spawn_blocking(copy_and_hash).await)?
+    }
+
+    /// Returns the hash of what arrived; None if the object is missing or truncated.
+    async fn fetch_parts(&self, blob: Digest, to: &Path) -> Result<Option<Digest>, Error> {
+        let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(None) };
+        let write_error = |error| Error::storage("write", to, &error);
+        let (mut file, mut hash) = (File::create(to).map_err(write_error)?, Sha256::new());
+        let (mut requests, mut requested) = (VecDeque::new(), 0);
+        loop {
+            while requests.len() < CONCURRENT_PARTS && requested < size {
+                let (store, key) = (self.store.clone(), self.key(blob));
+                let range = requested..size.min(requested + PART_BYTES);
+                requested = range.end;
+                let length = range.end - range.start;
+                let request = tokio::spawn(async move { store.get_range(&key, range).await });
+                requests.push_back((length, request));
+            }
+            let Some((length, request)) = requests.pop_front() else {
+                return Ok(Some(Digest(hash.finalize().into())));
+            };
+            let part = joined(request.await)?.map_err(|error| self.read_error(blob, &error))?;
+            if part.len() as u64 != length {
+                return Ok(None);
+            }
+            let append = move || {
+                hash.update(&part);
+                file.write_all(&part).map(|()| (file, hash))
+            };
+            (file, hash) = joined(spawn_blocking(append).await)?.map_err(write_error)?;
+        }
+    }
+
+    pub(super) fn wrong_hash(&self, blob: Digest, hash: Digest) -> Error {
+        self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
+    }
+}
+
+/// `to` is `blobs/XX/HASH` in the store.
+fn copy_durably(mut source: File, to: &Path) -> io::Result<()> {
+    to.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let copy = AtomicFile::create(to)?;
+    io::copy(&mut source, &mut copy.as_file())?;
+    copy.commit(Durability::Content)?;
+    to.ancestors().take(3).try_for_each(files::sync_parent)
+}
+
+fn directory_error(error: io::Error) -> StoreError {
+    StoreError::Generic { store: "directory", source: error.into() }
+}

@@ -1,0 +1,173 @@
+//! Bringing inputs to this host: shared downloads, room on its disks, and the operator's settings.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::limits::CACHE_BYTES_DEFAULT;
+use dagmar_storage::bucket::AllowedInputs;
+use dagmar_storage::disk_space::{Disk, Footprint};
+use dagmar_supervisor::sync::lock;
+use dagmar_worker_core::default_min_free_bytes;
+use tracing::warn;
+
+use super::workspaces::Workspaces;
+
+/// What a worker may read, and how much of its disk it may use.
+#[derive(Clone, Debug)]
+pub struct StorageSettings {
+    pub allowed_inputs: AllowedInputs,
+    pub cache_bytes_max: u64,
+    /// Inputs leave this much free; None for the default, which depends on the disk.
+    pub min_free_bytes: Option<u64>,
+}
+
+impl StorageSettings {
+    /// For a process that runs only the steps of the user who started it.
+    pub fn single_user() -> StorageSettings {
+        StorageSettings {
+            allowed_inputs: AllowedInputs::Any,
+            cache_bytes_max: CACHE_BYTES_DEFAULT,
+            min_free_bytes: Some(0),
+        }
+    }
+}
+
+/// The blobs that are being fetched, so that concurrent steps share one download.
+#[derive(Default)]
+pub struct Fetches {
+    active: Mutex<HashSet<Digest>>,
+    ended: Condvar,
+}
+
+/// The right to fetch some blobs.
+struct Claim<'a> {
+    fetches: &'a Fetches,
+    blobs: Vec<Digest>,
+}
+
+impl Fetches {
+    /// Fetches the blobs that are missing and that no other thread is fetching, then waits for the
+    /// rest. If another thread fails, this one tries itself.
+    pub fn fetch_missing(
+        &self,
+        blobs: impl IntoIterator<Item = Digest>,
+        is_missing: impl Fn(&Digest) -> bool,
+        fetch: impl Fn(&[Digest]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut wanted: HashSet<Digest> = blobs.into_iter().filter(&is_missing).collect();
+        while !wanted.is_empty() {
+            let claim = self.claim(&mut wanted);
+            let missing: Vec<Digest> = claim.blobs.iter().copied().filter(&is_missing).collect();
+            if !missing.is_empty() {
+                fetch(&missing)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the blobs that nobody is fetching out of `wanted`. Waits until there is one.
+    fn claim(&self, wanted: &mut HashSet<Digest>) -> Claim<'_> {
+        let active = self.ended.wait_while(lock(&self.active), |active| wanted.is_subset(active));
+        let mut active = active.unwrap_or_else(PoisonError::into_inner);
+        Claim { fetches: self, blobs: wanted.extract_if(|blob| active.insert(*blob)).collect() }
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut active = lock(&self.fetches.active);
+        self.blobs.iter().for_each(|blob| _ = active.remove(blob));
+        self.fetches.ended.notify_all();
+    }
+}
+
+impl Workspaces {
+    /// Checks that `files` fit into `dir`, and the missing ones of `blobs` into the cache. Other
+    /// blobs are evicted if that makes them fit.
+    pub(super) fn make_room_for(
+        &self,
+        dir: &Path,
+        mut files: Footprint,
+        blobs: &HashMap<Digest, u64>,
+    ) -> Result<(), Error> {
+        let target = self.usable_disk(dir)?;
+        if self.remote.is_none() {
+            return target.check(files);
+        }
+        let (store, mut cached) = (self.store()?, Footprint::default());
+        let missing = blobs.iter().filter(|(blob, _)| !store.contains(**blob));
+        missing.for_each(|(_, size)| cached.add_entry(*size));
+        let cache_disk = self.usable_disk(store.root())?;
+        if cache_disk.is_same(&target) {
+            cached.add(std::mem::take(&mut files));
+        }
+        target.check(files)?;
+        if cache_disk.check(cached).is_ok() {
+            return Ok(());
+        }
+        self.clear_pool();
+        // Readers fetch an evicted blob again, but a new output may exist only here.
+        let no_outputs = self.storing_outputs.try_write();
+        let shortfall = cached.bytes.saturating_sub(cache_disk.free.bytes);
+        if let Err(error) = store.make_room(shortfall, blobs, no_outputs.is_ok()) {
+            warn!("{error}");
+        }
+        drop(no_outputs);
+        self.usable_disk(store.root())?.check(cached)
+    }
+
+    /// Below its minimum of free space, the worker would return the trial and become unhealthy.
+    fn usable_disk(&self, dir: &Path) -> Result<Disk, Error> {
+        let mut disk = Disk::measure(dir)?;
+        let reserved = self.min_free_bytes.unwrap_or(default_min_free_bytes(disk.total_bytes));
+        disk.free.bytes = disk.free.bytes.saturating_sub(reserved);
+        Ok(disk)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use dagmar_common::error::Code;
+
+    use super::*;
+
+    #[test]
+    fn concurrent_steps_fetch_each_blob_once() {
+        let (fetches, fetched) = (Fetches::default(), Mutex::new(Vec::new()));
+        let [shared, own] = [b"one", b"two"].map(|bytes| Digest::of(bytes));
+        let is_missing = |blob: &Digest| !lock(&fetched).contains(blob);
+        // The first download lasts until the second step has started one of its own.
+        let (first_started, second_started) = (Barrier::new(2), Barrier::new(2));
+        let finish = |blobs: &[Digest]| {
+            second_started.wait();
+            lock(&fetched).extend(blobs);
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let fetch = |blobs: &[Digest]| {
+                    first_started.wait();
+                    finish(blobs)
+                };
+                fetches.fetch_missing([shared], is_missing, fetch).unwrap();
+            });
+            first_started.wait();
+            fetches.fetch_missing([shared, own], is_missing, finish).unwrap();
+            assert!(!is_missing(&shared) && !is_missing(&own));
+        });
+        assert_eq!(lock(&fetched).len(), 2);
+    }
+
+    #[test]
+    fn a_failed_download_can_be_repeated() {
+        let (fetches, blob) = (Fetches::default(), Digest::of(b"one"));
+        let outage = Error::new(Code::Unreachable, "outage");
+        assert_eq!(fetches.fetch_missing([blob], |_| true, |_| Err(outage.clone())), Err(outage));
+        assert!(lock(&fetches.active).is_empty());
+    }
+}
