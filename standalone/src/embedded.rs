@@ -387,6 +387,9 @@ impl WorkerTransport for InProcessWorker {
                     let _ = self.notices.send(notice);
                     *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
                 }
+                DriverOutput::StagingFailed(reason) => {
+                    let _ = self.notices.send(format!("cannot start a step: {reason}"));
+                }
                 DriverOutput::SupervisorLost => {
                     // Sending fails if nobody follows the run.
                     let _ = self.notices.send(SUPERVISOR_LOST.to_owned());

@@ -42,6 +42,8 @@ pub enum DriverOutput {
     },
     /// This host cannot start trials, for this reason; None: it can again.
     HostFault(Option<String>),
+    /// A trial was returned for this reason. Others may start: they have other inputs.
+    StagingFailed(String),
     /// The worker was removed, or a newer copy of its directory is in use. All of its trials have
     /// been reported.
     Rejected,
@@ -334,7 +336,7 @@ impl WorkerDriver {
                     if is_staging_failure(&error) {
                         let reason = error_text("cannot fetch input files", &error);
                         let reason = reason.replace('\n', "; ");
-                        self.set_fault(Some(reason.clone()), out);
+                        out.push(DriverOutput::StagingFailed(reason.clone()));
                         self.inputs.push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }

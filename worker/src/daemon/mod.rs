@@ -374,6 +374,7 @@ impl Daemon {
                     tracing::info!("steps can start again");
                     self.fault = None;
                 }
+                DriverOutput::StagingFailed(reason) => tracing::warn!("returning a step: {reason}"),
                 DriverOutput::Rejected => {
                     let message = "the coordinator rejected this worker";
                     return Err(Error::new(Code::Forbidden, message)

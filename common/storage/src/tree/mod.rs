@@ -16,7 +16,7 @@ mod unpack;
 mod walk;
 mod write;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -162,6 +162,16 @@ impl Tree {
         let mut blobs = BTreeSet::new();
         blobs.extend(self.files().filter_map(|(_, content)| content.blob()));
         blobs
+    }
+
+    /// The sizes of the [`content_blobs`](Self::content_blobs), as the listing claims them.
+    pub fn blob_sizes(&self) -> HashMap<Digest, u64> {
+        let sizes = self.files().filter_map(|(_, content)| match &content.location {
+            FileLocation::Blob => Some((content.hash, content.size)),
+            FileLocation::Packed { pack, .. } => Some((pack.blob, pack.size.into())),
+            FileLocation::Bucket(_) | FileLocation::Unstored => None,
+        });
+        sizes.collect()
     }
 
     /// The hash of names and contents, without their locations.

@@ -1,6 +1,5 @@
 //! Writes the entries of a tree into a directory.
 
-use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
@@ -9,7 +8,6 @@ use std::time::SystemTime;
 
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
 
 use super::contents::HASH_ONLY;
 use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, stays_inside};
@@ -49,7 +47,7 @@ impl<'a> Unpacker<'a> {
         crate::files::create_dir_all(into)?;
         let root = into.canonicalize().map_err(|error| Error::storage("find", into, &error))?;
         check_identities(tree)?;
-        self.source.make_room(&root, self.footprint(tree, &root), &blob_sizes(tree))?;
+        self.source.make_room(&root, self.footprint(tree, &root), &tree.blob_sizes())?;
         let reader = ContentReader::new(self.source);
         reader.prefetch(tree.files().map(|(_, content)| content))?;
         let mut job = Job { options: *self, root, reader, dir: None, downloads: Vec::new() };
@@ -86,18 +84,6 @@ impl<'a> Unpacker<'a> {
         }
         footprint
     }
-}
-
-fn blob_sizes(tree: &Tree) -> HashMap<Digest, u64> {
-    let mut sizes = HashMap::new();
-    for (_, content) in tree.files() {
-        sizes.extend(match &content.location {
-            FileLocation::Blob => Some((content.hash, content.size)),
-            FileLocation::Packed { pack, .. } => Some((pack.blob, pack.size.into())),
-            FileLocation::Bucket(_) | FileLocation::Unstored => None,
-        });
-    }
-    sizes
 }
 
 /// Caches know files by their hash, so an object must not claim the hash of other data.
@@ -292,6 +278,7 @@ mod tests {
     use std::sync::Arc;
 
     use dagmar_common::data::BucketObject;
+    use dagmar_common::ids::Digest;
 
     use super::*;
     use crate::BlobStore;
