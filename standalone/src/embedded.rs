@@ -28,7 +28,7 @@ use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::stages::Stages;
+use dagmar_worker::stages::{Stages, StorageSettings};
 use dagmar_worker::{mutexes, resources};
 use dagmar_worker_core::WorkerIdentity;
 
@@ -163,7 +163,8 @@ impl EmbeddedCluster {
             None => stages_in_place(settings, state, blockers.clone(), wake.clone()),
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-                Stages::isolated(&settings.directory, Box::new(store.clone()), None, wake.clone())?
+let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
+Stages::isolated(&settings.directory, remote, None, storage, wake.clone())?
             }
         };
         let blobs = stages.blob_source();
@@ -379,6 +380,9 @@ impl WorkerTransport for InProcessWorker {
                     };
                     let _ = self.notices.send(notice);
                     *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+                }
+                DriverOutput::StagingFailed(reason) => {
+                    let _ = self.notices.send(format!("cannot start a step: {reason}"));
                 }
                 DriverOutput::SupervisorLost => {
                     // Sending fails if nobody follows the run.

@@ -11,6 +11,7 @@ mod checkpoints;
 mod copy_pool;
 mod data_socket;
 mod extra_threads;
+mod fetching;
 mod inputs;
 mod jobs;
 mod large_values;
@@ -43,12 +44,13 @@ use dagmar_storage::{BlobStore, BlobSource};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
+pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 pub use returned_data::{names_data, returns_data};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, single_line};
+pub use workspaces::{error_text, is_staging_failure, single_line, is_transient};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;
@@ -168,11 +170,13 @@ impl Stages {
         data_dir: &Path,
         remote: Box<dyn RemoteStore>,
         run_as: Option<RunAs>,
+        settings: StorageSettings,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
-        Ok(Stages::new(Workspaces::isolated(&root, &data_dir.join("blobs"), remote, run_as)?, wake))
+        let blobs = data_dir.join("blobs");
+        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, run_as, settings)?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
