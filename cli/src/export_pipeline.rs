@@ -144,17 +144,17 @@ fn upload_plan(
     session.project.prepare()?;
     let project = session.project.dir();
     code_snapshot::check_modules(project, &compiled.graph)?;
-    let secrets = code_snapshot::secret_paths(project, &compiled.graph)?;
-    let snapshot = CodeSnapshot::take(project, &secrets)?;
+    let mut context = run_context(project, compiled);
+    let snapshot = CodeSnapshot::list(project, &compiled.graph, &context)?;
     check_secrets(decoded, &snapshot)?;
     snapshot.exclusion_notice().inspect(|line| session.hint(line));
     snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
-    let code =
-        code_snapshot::store(&session.project.catalog(), project.root(), &snapshot.manifest)?;
-    let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
+    let mut writer = export_store.cache.writer()?;
+    let stored = snapshot.write(&mut writer)?;
+    writer.commit()?;
+    let blobs = Vec::from_iter(stored.blobs);
     export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
-    let mut context = run_context(project, compiled);
-    context.code_snapshot = Some(code);
+    context.code_snapshot = Some(stored.reference.root);
     context.export_time = Some(dagmar_daemon::clock::wall());
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
     let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
@@ -168,8 +168,7 @@ fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
     for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
         let SecretSource::Dotenv { file } = &task.secrets.source else { continue };
         let path = Path::new(file.trim_start_matches("./"));
-        let entries = snapshot.manifest.entries();
-        if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
+        if path.is_relative() && !snapshot.paths().any(|uploaded| path.starts_with(uploaded)) {
             let message =
                 format!("steps need secrets from `{}`, which is not uploaded", sanitize(file));
             return Err(Error::new(Code::Usage, message)

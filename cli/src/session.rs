@@ -23,7 +23,10 @@ use crate::failure::Failure;
 use crate::options::ColorChoice;
 use crate::render::Screen;
 use crate::render::text::escaped;
+use crate::render::upload::progress_line;
 use crate::run_reference::Reference;
+
+const CLEAR_LINE: &str = "\r\x1b[K";
 
 #[derive(Clone)]
 pub struct Session {
@@ -64,6 +67,8 @@ impl RunTarget {
 struct Stderr {
     is_quiet: AtomicBool,
     was_written: AtomicBool,
+    /// Whether the current line holds a progress bar.
+    has_bar: AtomicBool,
 }
 
 impl Session {
@@ -135,7 +140,7 @@ impl Session {
 
     /// Builds submissions for the service from the project's working tree.
     pub fn submission_builder(&self) -> SubmissionBuilder<'_> {
-        SubmissionBuilder::new(&*self.service, self.project.dir(), self.notices())
+        SubmissionBuilder::new(&*self.service, self.project.dir(), self.stderr.with_bar(self.err))
     }
 
     /// Prints the warnings about a pipeline on stderr.
@@ -194,8 +199,22 @@ impl Session {
 impl Stderr {
     fn print(&self, text: &str) {
         self.was_written.store(true, Ordering::Relaxed);
+        let clear = if self.has_bar.swap(false, Ordering::Relaxed) { CLEAR_LINE } else { "" };
         // A closed stderr must not stop a run.
-        let _ = writeln!(std::io::stderr(), "{text}");
+        let _ = writeln!(std::io::stderr(), "{clear}{text}");
+    }
+
+    /// Notices that also draw the progress of uploads, if the screen is a terminal.
+    fn with_bar(self: &Arc<Self>, screen: Screen) -> Notices {
+        let stderr = self.clone();
+        self.notices().with_progress(move |progress| {
+            let is_quiet = stderr.is_quiet.load(Ordering::Relaxed);
+            let is_shown = screen.is_live && !is_quiet && !progress.has_ended;
+            if stderr.has_bar.swap(is_shown, Ordering::Relaxed) || is_shown {
+                let line = if is_shown { progress_line(progress, &screen) } else { String::new() };
+                let _ = std::io::stderr().write_all(format!("{CLEAR_LINE}{line}").as_bytes());
+            }
+        })
     }
 
     fn notices(self: &Arc<Self>) -> Notices {

@@ -41,8 +41,8 @@ pub enum EnvelopeKind {
     LogChunk = 12,
     /// The id and the last incarnation of a worker daemon.
     WorkerIdentity = 13,
-    /// The manifest of the files of a project, which workers unpack.
-    CodeSnapshot = 14,
+    /// The remembered hashes of local files.
+    HashMemo = 14,
     /// Trials that a worker daemon was asked to start, persisted for its successor.
     PersistedStart = 15,
     /// The files that the commands of a run refer to, as they were when it ran.

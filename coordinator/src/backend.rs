@@ -3,21 +3,20 @@
 mod retention;
 
 use std::collections::HashSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
-use dagmar_storage::CodeManifest;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::background::archive_mirror::ArchiveMirror;
 use crate::free_space;
@@ -60,7 +59,7 @@ impl ClusterBackend {
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         self.destinations.check(&submission.context)?;
-        self.blobs.lock_for_run_start(submission.context.code_snapshot)
+        self.blobs.lock_for_run_start(submission)
     }
 
     /// Waits for the archive of a run that has just ended.
@@ -192,7 +191,7 @@ impl RunBackend for ClusterBackend {
         Ok(None)
     }
 
-    fn store_snapshot(&self, _root: &Path, _manifest: &CodeManifest) -> Result<Digest, Error> {
+    fn upload(&self, _on_progress: OnProgress<'_>, _write: WriteBlobs<'_>) -> Result<(), Error> {
         Err(Error::new(Code::Forbidden, "a coordinator cannot read a client's directory")
             .with_help("upload the files through BlobService"))
     }

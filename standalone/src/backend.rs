@@ -7,7 +7,6 @@
 mod retention;
 
 use std::collections::HashMap;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,9 +21,10 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_in_memory;
 use dagmar_runs::{
     ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
+    data_parameters,
 };
-use dagmar_storage::{BlobStore, CodeManifest};
-use dagmar_submission::code_snapshot;
+use dagmar_storage::BlobStore;
+use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
@@ -288,6 +288,10 @@ impl RunBackend for StandaloneBackend {
         }
         archiving::clean_up(&self.project)?;
         nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;
+        data_parameters::check(&launch.submission, self, &|blobs| {
+            let store = self.catalog()?;
+            Ok(blobs.iter().copied().filter(|blob| !store.renew(*blob)).collect())
+        })?;
         match mode {
             StartMode::Attached { detail, terminal } => {
                 foreground::launch(self, launch, detail, terminal.as_deref())
@@ -344,8 +348,8 @@ impl RunBackend for StandaloneBackend {
         virtual_environment::installed_packages(identity)
     }
 
-    fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-        code_snapshot::store(&self.project.catalog(), root, manifest)
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
+        upload::into_store(self.catalog()?, on_progress, write)
     }
 }
 

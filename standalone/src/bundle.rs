@@ -97,6 +97,7 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
         &*directory.service(),
         project.dir(),
         &graph,
+        context,
         &notices.warnings_only(),
     ) {
         Ok((snapshot, _)) => snapshot,

@@ -20,6 +20,7 @@ use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::references::References;
+use dagmar_storage::upload;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
@@ -74,12 +75,15 @@ impl Transfer<'_> {
 
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
-        let (snapshot, manifest) =
-            code_snapshot::upload(self.cluster, project.dir(), &submission.graph, notices)?;
-        let (history, current) = (
-            SourceHistory::of(archive, self.directory)?,
-            InputFingerprints::from_manifest(&manifest),
-        );
+        let (snapshot, tree) = code_snapshot::upload(
+            self.cluster,
+            project.dir(),
+            &submission.graph,
+            &record.context,
+            notices,
+        )?;
+        let (history, current) =
+            (SourceHistory::of(archive, self.directory)?, InputFingerprints::of_snapshot(&tree));
         let edited = history.versions().iter().flat_map(|version| version.edited(&current));
         let edited: BTreeSet<String> = edited.map(str::to_owned).collect();
         let mut transfer =
@@ -94,7 +98,7 @@ impl Transfer<'_> {
             References::new(&store, &mut |used| blobs.push(used.blob())).tree(listing)?;
             transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }
-        self.cluster.upload_blobs(&store, blobs.into_iter())?;
+        self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
 
         let context = &mut submission.context;
         (context.code_snapshot, context.transfer) = (Some(snapshot), Some(transfer));

@@ -108,7 +108,8 @@ impl StepShell {
         }
         let step = shell_quote(&format!("{run}/{}", format_step_path(&self.path)));
         let help = format!("dagmar shell --in-place {step}    starts the shell in this directory");
-        let uploaded = code_snapshot::upload(&*directory.service(), project.dir(), graph, notices);
+        let uploaded =
+            code_snapshot::upload(&*directory.service(), project.dir(), graph, context, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
         notices.info(format!(
             "using a temporary copy of the current files, as {run} has no code snapshot \

@@ -21,6 +21,7 @@ mod table;
 pub mod tail;
 pub mod text;
 pub mod unstored_files;
+pub mod upload;
 pub mod workers;
 
 pub use screen::Screen;

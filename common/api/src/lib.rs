@@ -12,7 +12,6 @@ mod start;
 mod step_filter;
 mod workers;
 
-use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -28,9 +27,10 @@ use dagmar_common::record::watch::{
 };
 use dagmar_common::record::{RunState, RunStatus, RunSummary, Submission};
 use dagmar_proto::v1;
-use dagmar_storage::{BlobStore, CodeManifest};
+use dagmar_storage::BlobStore;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
 pub use local_worker::LocalWorker;
-pub use notices::{NoticeLevel, Notices};
+pub use notices::{DataProgress, NoticeLevel, Notices};
 pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
 pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
@@ -113,8 +113,9 @@ pub trait RunService: RunAccess {
         self.local_worker().is_some()
     }
 
-    /// Stores the files below `root` that a manifest lists, and returns the manifest's hash.
-    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
+    /// Stores the blobs that `write` gives to a sink, and returns when they are durable. After an
+    /// error some of them may be stored. `write` is called again if blobs were deleted meanwhile.
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error>;
 }
 
 /// Queries and commands for a run that exists: live, interrupted or archived.

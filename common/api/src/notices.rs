@@ -10,15 +10,37 @@ pub enum NoticeLevel {
     Warning,
 }
 
+/// How far the upload of a `file` or `dir` parameter is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DataProgress {
+    pub parameter: String,
+    pub done_bytes: u64,
+    /// Without the files that are known to be stored. It can grow.
+    pub total_bytes: u64,
+    /// Whether the files are only hashed.
+    pub is_dry_run: bool,
+    /// True in the last report, also after an error.
+    pub has_ended: bool,
+}
+
 type Handler = dyn Fn(NoticeLevel, &str) + Send + Sync;
+type ProgressHandler = dyn Fn(&DataProgress) + Send + Sync;
 
 /// Where a service sends its notices. Libraries never print; by default notices are dropped.
 #[derive(Clone, Default)]
-pub struct Notices(Option<Arc<Handler>>);
+pub struct Notices {
+    on_message: Option<Arc<Handler>>,
+    on_progress: Option<Arc<ProgressHandler>>,
+}
 
 impl Notices {
     pub fn new(handler: impl Fn(NoticeLevel, &str) + Send + Sync + 'static) -> Self {
-        Notices(Some(Arc::new(handler)))
+        Notices { on_message: Some(Arc::new(handler)), on_progress: None }
+    }
+
+    /// Also receives the progress of uploads, a few times a second.
+    pub fn with_progress(self, handler: impl Fn(&DataProgress) + Send + Sync + 'static) -> Self {
+        Notices { on_progress: Some(Arc::new(handler)), ..self }
     }
 
     /// The same receiver, for warnings only.
@@ -39,8 +61,14 @@ impl Notices {
         self.send(NoticeLevel::Warning, &message);
     }
 
+    pub fn progress(&self, progress: &DataProgress) {
+        if let Some(handler) = &self.on_progress {
+            handler(progress);
+        }
+    }
+
     fn send(&self, level: NoticeLevel, message: &dyn Display) {
-        if let Some(handler) = &self.0 {
+        if let Some(handler) = &self.on_message {
             handler(level, &message.to_string());
         }
     }

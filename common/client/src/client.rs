@@ -6,6 +6,7 @@ mod cluster;
 mod follow;
 mod run_log;
 mod schedules;
+mod upload;
 mod workers;
 
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ use dagmar_proto::convert::{
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
-use dagmar_storage::CodeManifest;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
 use follow::{ChangeStream, OutputStream};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -494,8 +495,8 @@ impl RunService for Client {
         None
     }
 
-    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-        self.upload_code(root, manifest)
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.upload_in_rounds(on_progress, write)
     }
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {

@@ -32,6 +32,8 @@ pub struct PipelineSource {
     pub values: Map<String, Json>,
     /// Names and values of the `*_PRM_*` variables.
     pub environment: Vec<(String, String)>,
+    /// [`RunContext::data_paths`] of the run from which parameters are inherited.
+    pub data_paths: BTreeMap<String, String>,
     pub configuration: ConfigurationSource,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
     pub is_graph_only: bool,
@@ -121,6 +123,7 @@ impl PipelineSource {
             parameters_file: file_name(self.parameters_file.as_deref()),
             configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
             explicit_parameters: self.explicit_parameters().into_iter().map(Into::into).collect(),
+            data_paths: self.data_paths.clone(),
             ..configuration.run_context()
         };
         Ok(CompiledPipeline {

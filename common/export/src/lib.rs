@@ -74,6 +74,9 @@ pub trait Exporter {
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
                 reject(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
             }
+            if parameter.kind.is_data() {
+                reject(PipelineElement::Parameter(parameter.name.clone()), DATA_PARAMETER);
+            }
         }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
@@ -115,6 +118,10 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
 const PARAMETER_NAME: Limitation = Limitation {
     reason: "is a parameter name that the engine does not accept",
     help: "use only ASCII letters, digits, `_` and `-` in parameter names",
+};
+const DATA_PARAMETER: Limitation = Limitation {
+    reason: "is a `file` or `dir` parameter, which the engine cannot upload or pin",
+    help: "type: text    to pass a URL, which a step downloads",
 };
 const APPROVAL: Limitation = Limitation {
     reason: "is an approval step",

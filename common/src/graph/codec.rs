@@ -159,6 +159,17 @@ pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
         .collect()
 }
 
+/// The declared parameters of an encoded graph. Its other fields, which can be large, are skipped.
+pub fn decode_parameters(graph: &[u8]) -> Result<Vec<Parameter>, DecodeError> {
+    #[derive(prost::Message)]
+    struct GraphParameters {
+        #[prost(message, repeated, tag = "4")]
+        parameters: Vec<wire::Parameter>,
+    }
+    let message = GraphParameters::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    message.parameters.into_iter().map(parameter_from_wire).collect()
+}
+
 fn task_to_wire(task: &Task) -> wire::Task {
     use wire::task::Function as Wire;
     let function = match &task.function {

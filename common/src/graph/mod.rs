@@ -26,8 +26,8 @@ pub use assembler::GraphAssembler;
 pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use codec::{
-    DecodeError, decode, decode_at_level, decode_kinds, decode_task, encode, encode_kinds,
-    encode_task,
+    DecodeError, decode, decode_at_level, decode_kinds, decode_parameters, decode_task, encode,
+    encode_kinds, encode_task,
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
 pub use condition::{Condition, FinalizerKind};

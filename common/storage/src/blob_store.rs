@@ -412,7 +412,11 @@ impl BlobWriter<'_> {
     }
 
     /// Like [`add_file`](Self::add_file). `from` is used only in error messages.
-    pub fn add_open_file(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
+    pub fn add_open_file(
+        &mut self,
+        source: impl Read,
+        from: &Path,
+    ) -> Result<(Digest, u64), Error> {
         let path = self.directory.path().join("file");
         let to_error = |error| Error::storage("copy into the catalog", from, &error);
         let mut copy = File::create(&path).map_err(to_error)?;
@@ -522,7 +526,7 @@ pub fn hash(content: impl Read) -> io::Result<Digest> {
 }
 
 /// Copies and hashes in one pass.
-pub(crate) fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest> {
+fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest> {
     let mut hash = Sha256::new();
     let mut bytes = vec![0; READ_BYTES];
     loop {

@@ -6,9 +6,10 @@
 mod blob_source;
 mod blob_store;
 pub mod bucket;
-mod code_manifest;
+pub mod code_snapshot;
 pub mod files;
 mod gitignore;
+pub mod hash_memo;
 mod inputs;
 pub mod log_segments;
 pub mod prerelease;
@@ -17,12 +18,11 @@ pub mod regular_file;
 mod result_cache;
 mod shared_store;
 pub mod tree;
+pub mod upload;
 
 pub use blob_source::{BlobSource, Download};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
-pub use code_manifest::{
-    CodeManifest, ManifestContent, ManifestEntry, artifact_mtime, check_size, is_unmodified_input,
-};
+pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{
     InputChange, InputComparison, MODIFIED_DURING_RUN, depends_on, python_interpreter,

@@ -13,6 +13,7 @@ use dagmar_daemon::{clock, host_name};
 use dagmar_integrations::container_engine::local_image_digests;
 use dagmar_integrations::sinks::mlflow_tracker;
 
+use crate::data_parameters::DataMode;
 use crate::{ProjectDir, code_snapshot, git, in_place, run_names};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
@@ -69,7 +70,8 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && pipeline.configuration.export_target().is_some()
     }
 
-    /// Uploads the code unless steps run in place, and creates the MLflow run if one is configured.
+    /// Uploads the data, and the code unless steps run in place. Creates the MLflow run if one is
+    /// configured.
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         // Only a program can have its modules outside of the project.
         if pipeline.is_inline && !self.runs_in_place() {
@@ -81,13 +83,15 @@ impl<'a> SubmissionBuilder<'a> {
     }
 
     /// A submission for `RunService::plan_run`. The code is uploaded only if it decides which
-    /// results can be reused: cached ones, or with `reuses_run` those of an earlier run.
+    /// results can be reused: cached ones, or with `reuses_run` those of an earlier run. Data is
+    /// only hashed.
     pub fn build_dry_run(
         &self,
         pipeline: CompiledPipeline,
         reuses_run: bool,
     ) -> Result<Submission, Error> {
         let mut submission = self.without_code(pipeline)?;
+        self.resolve_data(&mut submission, DataMode::DryRun)?;
         let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
         if !self.runs_in_place() && (reuses_run || has_cache) {
             match self.add_snapshot(&mut submission) {
@@ -105,7 +109,8 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && !self.options.is_isolated
     }
 
-    /// A submission with no code snapshot and no MLflow run. Nothing is uploaded.
+    /// A submission with no code snapshot and no MLflow run. Nothing is uploaded, so `file` and
+    /// `dir` parameters are still paths.
     pub fn without_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         let run = match &self.options.run_id {
             Some(run) => Some(run.clone()),
@@ -126,6 +131,7 @@ impl<'a> SubmissionBuilder<'a> {
     pub(crate) fn with_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         let may_share_files = pipeline.has_nested_artifacts;
         let mut submission = self.without_code(pipeline)?;
+        self.resolve_data(&mut submission, DataMode::Upload)?;
         if !self.runs_in_place() {
             self.add_snapshot(&mut submission)?;
         } else if may_share_files {
@@ -140,8 +146,9 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// Uploads a snapshot of the working tree, and makes the steps run in it.
     pub(crate) fn add_snapshot(&self, submission: &mut Submission) -> Result<(), Error> {
+        let Submission { graph, context, .. } = &*submission;
         let (digest, _) =
-            code_snapshot::upload(self.service, self.project, &submission.graph, &self.notices)?;
+            code_snapshot::upload(self.service, self.project, graph, context, &self.notices)?;
         submission.context.code_snapshot = Some(digest);
         if !self.service.shares_working_tree() {
             // A cluster cannot look these up itself.

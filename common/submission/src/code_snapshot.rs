@@ -2,30 +2,32 @@
 //!
 //! In a git repository these are the files that git tracks or does not ignore, elsewhere all
 //! non-hidden files. Credentials, secret files and exported runs are included only if git tracks
-//! them.
+//! them. The data of `file` and `dir` parameters is left out.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, File, Metadata};
-use std::io::{self, Read as _};
+use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::{Notices, RunService};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::{self, Function, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand};
-use dagmar_common::ids::Digest;
-use dagmar_storage::tree::stays_inside;
-use dagmar_storage::{
-    BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, files, hash,
-    is_ignored_dir,
+use dagmar_common::graph::{
+    self, Function, Graph, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand,
 };
+use dagmar_common::ids::Digest;
+use dagmar_storage::code_snapshot::check_size;
+use dagmar_storage::tree::{
+    BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
+};
+use dagmar_storage::{files, is_ignored_dir, regular_file};
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 use walkdir::WalkDir;
 
 use crate::ProjectDir;
 use crate::credential_files::is_credential;
+use crate::data_parameters::data_path;
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
 const LISTED_PATHS_MAX: usize = 5;
@@ -33,20 +35,42 @@ const LISTED_PATHS_MAX: usize = 5;
 /// Maximum upload attempts for a project whose files keep changing.
 const UPLOAD_ATTEMPTS: usize = 4;
 
+/// The paths of a snapshot. Its files are read when it is written.
 pub struct CodeSnapshot {
-    pub manifest: CodeManifest,
-    /// Relative to the project.
+    root: PathBuf,
+    /// Sorted, and relative to the project. Links have a target.
+    paths: Vec<(PathBuf, Option<PathBuf>)>,
     excluded: BTreeSet<PathBuf>,
     /// Well-known credential files, which are also excluded.
     credentials: BTreeSet<PathBuf>,
 }
 
 impl CodeSnapshot {
-    /// Reads all files of the project except those in [`secret_paths`].
-    pub fn take(project: &ProjectDir, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
+    /// Lists the project of a run, without its secrets and the data of its parameters.
+    pub fn list(
+        project: &ProjectDir,
+        graph: &[u8],
+        context: &RunContext,
+    ) -> Result<CodeSnapshot, Error> {
+        let graph = graph::decode(graph);
+        let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        // A default is data even while another value replaces it.
+        let defaults = graph.parameters.iter().filter(|parameter| parameter.kind.is_data());
+        let defaults =
+            defaults.filter_map(|it| data_path(project, &it.default.as_ref()?.as_text()?));
+        let data = defaults.chain(context.data_paths.values().cloned());
+        let data: Vec<PathBuf> = data.map(|path| project.root().join(path)).collect();
+        CodeSnapshot::list_without(project, &secret_paths(project, &graph), &data)
+    }
+
+    fn list_without(
+        project: &ProjectDir,
+        secrets: &BTreeSet<PathBuf>,
+        data: &[PathBuf],
+    ) -> Result<CodeSnapshot, Error> {
         let root = project.root();
         let (files, excluded, credentials) = Default::default();
-        let mut listing = Listing { project, secrets, files, excluded, credentials };
+        let mut listing = Listing { project, secrets, data, files, excluded, credentials };
         match repository_of(root).map_err(|error| listing_error(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
@@ -59,16 +83,39 @@ impl CodeSnapshot {
         });
         let found: Vec<(PathBuf, Metadata)> = found.collect();
         check_size(found.iter().map(|(path, metadata)| (&**path, metadata.len())))?;
-        let mut entries = Vec::with_capacity(found.len());
+        let mut paths = Vec::with_capacity(found.len());
         for (path, metadata) in found {
-            let content = content(root, &path, &metadata);
-            let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
-            match content {
-                Some(content) => entries.push(ManifestEntry { path, content }),
-                None => _ = excluded.insert(path),
+            let target = metadata.is_symlink().then(|| fs::read_link(root.join(&path))).transpose();
+            let target = target.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
+            // Sockets, pipes and links that leave the project cannot be uploaded.
+            if target.as_ref().map_or(metadata.is_file(), |target| stays_inside(&path, target)) {
+                paths.push((path, target));
+            } else {
+                excluded.insert(path);
             }
         }
-        Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, excluded, credentials })
+        Ok(CodeSnapshot { root: root.to_owned(), paths, excluded, credentials })
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.paths.iter().map(|(path, _)| &**path)
+    }
+
+    /// Reuses no earlier packs, so that equal code has an equal root.
+    pub fn write(&self, sink: &mut dyn BlobSink) -> Result<StoredTree, Error> {
+        let open = |path: &Path| regular_file::open(&self.root.join(path));
+        let mut writer = TreeWriter::new(sink, PackSize::CODE);
+        for (path, target) in self.paths.iter().cloned() {
+            if let Some(target) = target {
+                writer
+                    .add_entry(Entry { path: path.into(), kind: EntryKind::Link(target.into()) })?;
+            } else {
+                let file =
+                    open(&path).map_err(|e| Error::storage("read", &self.root.join(&path), &e))?;
+                writer.add_file(path, file)?;
+            }
+        }
+        writer.finish(&mut |path| open(path))
     }
 
     /// One line about the excluded files other than credentials; None if there are none.
@@ -87,46 +134,35 @@ impl CodeSnapshot {
     }
 }
 
-/// Stores a snapshot of the project for the steps of `graph` to copy, and returns the hash that
-/// identifies it in a submission.
+/// Stores a snapshot of the project for the steps of a run to copy. Returns its root, which
+/// identifies it in a submission, and its listing.
 pub fn upload(
     service: &dyn RunService,
     project: &ProjectDir,
     graph: &[u8],
+    context: &RunContext,
     notices: &Notices,
-) -> Result<(Digest, CodeManifest), Error> {
-    let secrets = secret_paths(project, graph)?;
-    let mut snapshot = CodeSnapshot::take(project, &secrets)?;
+) -> Result<(Digest, Tree), Error> {
+    let mut snapshot = CodeSnapshot::list(project, graph, context)?;
     snapshot.exclusion_notice().inspect(|line| notices.info(line));
     snapshot.credentials_warning().inspect(|line| notices.warn(line));
+    let upload = |snapshot: &CodeSnapshot| {
+        let mut stored = (Digest::default(), Tree::default());
+        service.upload(&|_| {}, &mut |sink| {
+            snapshot.write(sink).map(|written| stored = (written.reference.root, written.tree))
+        })?;
+        Ok::<_, Error>(stored)
+    };
     for _ in 1..UPLOAD_ATTEMPTS {
-        match service.upload_snapshot(project.root(), &snapshot.manifest) {
+        match upload(&snapshot) {
             // A file changed during the upload.
             Err(error) if error.code == Code::BadProject => {
-                snapshot = CodeSnapshot::take(project, &secrets)?
+                snapshot = CodeSnapshot::list(project, graph, context)?;
             }
-            uploaded => return Ok((uploaded?, snapshot.manifest)),
+            uploaded => return uploaded,
         }
     }
-    Ok((service.upload_snapshot(project.root(), &snapshot.manifest)?, snapshot.manifest))
-}
-
-/// Copies the files of a snapshot into a catalog, and returns the hash of their manifest.
-pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-    let store = BlobStore::open(catalog)?;
-    let mut writer = store.writer()?;
-    for ManifestEntry { path, content } in manifest.entries() {
-        let ManifestContent::File { blob, .. } = content else { continue };
-        if !store.renew(*blob) && writer.add_file(&root.join(path))?.0 != *blob {
-            let message = format!("{} changed while it was being copied", path.display());
-            return Err(Error::new(Code::BadProject, message).with_help("rerun the command"));
-        }
-    }
-    let bytes = manifest.encode();
-    let code = Digest::of(&bytes);
-    writer.append(code, &bytes, true)?;
-    writer.commit()?;
-    Ok(code)
+    upload(&snapshot)
 }
 
 /// `a, b and 3 more`; None if there are no paths.
@@ -142,9 +178,7 @@ fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
 }
 
 /// The files and directories in which the steps of a graph look up their secrets.
-pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
-    let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
     let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
     let paths = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
@@ -157,7 +191,7 @@ pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathB
     let paths: BTreeSet<PathBuf> = paths.collect();
     // A symlink may point to another file of the project.
     let real = paths.iter().filter_map(|path| path.canonicalize().ok());
-    Ok(real.chain(paths.clone()).collect())
+    real.chain(paths.clone()).collect()
 }
 
 /// Rejects a graph whose functions are defined next to a program outside the project, because its
@@ -208,26 +242,18 @@ fn listing_error(error: &git2::Error) -> Error {
         .with_detail(error.message())
 }
 
-/// The content of one path; None for what cannot be uploaded: a symlink that leaves the project, a
-/// socket or a pipe.
-fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<ManifestContent>> {
-    if metadata.is_symlink() {
-        let target = fs::read_link(root.join(path))?;
-        return Ok(stays_inside(path, &target).then_some(ManifestContent::Link { target }));
-    }
-    if !metadata.is_file() {
-        return Ok(None);
-    }
-    // A growing file, such as a log, is captured at its current length.
-    let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
-    let is_executable = metadata.permissions().mode() & 0o100 != 0;
-    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_executable }))
+/// The line of a `.gitignore` that matches exactly this path.
+fn ignore_rule(path: &str) -> String {
+    let escape = |c: char| "\\*?[ ".contains(c).then_some('\\').into_iter().chain([c]);
+    std::iter::once('/').chain(path.chars().flat_map(escape)).collect()
 }
 
 /// The paths of a project, relative to it.
 struct Listing<'a> {
     project: &'a ProjectDir,
     secrets: &'a BTreeSet<PathBuf>,
+    /// Files and directories that steps get as parameters.
+    data: &'a [PathBuf],
     files: BTreeSet<PathBuf>,
     excluded: BTreeSet<PathBuf>,
     credentials: BTreeSet<PathBuf>,
@@ -237,6 +263,12 @@ impl Listing<'_> {
     /// Adds a directory as git sees it, including nested repositories.
     fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
         let Some(top) = repository.workdir() else { return self.add_visible(directory) };
+        // Git need not list a million files. These rules exist only in memory.
+        for path in self.data.iter().filter_map(|path| path.strip_prefix(top).ok()?.to_str()) {
+            repository
+                .add_ignore_rule(&ignore_rule(path))
+                .map_err(|error| listing_error(&error))?;
+        }
         let mut options = StatusOptions::new();
         options.include_unmodified(true).include_ignored(true);
         options.include_untracked(true).recurse_untracked_dirs(true);
@@ -276,7 +308,11 @@ impl Listing<'_> {
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
             if !self.is_private(path) && self.is_credential(path) {
                 self.credentials.extend(self.inside(path));
-            } else if is_hidden || self.is_private(path) || is_dir && is_ignored_dir(path) {
+            } else if is_hidden
+                || self.is_data(path)
+                || self.is_private(path)
+                || is_dir && is_ignored_dir(path)
+            {
                 self.exclude(path);
             } else if is_dir {
                 continue;
@@ -298,6 +334,10 @@ impl Listing<'_> {
                 && path.file_stem().is_some_and(is_run)
     }
 
+    fn is_data(&self, path: &Path) -> bool {
+        self.data.iter().any(|data| path.starts_with(data))
+    }
+
     fn is_credential(&self, path: &Path) -> bool {
         self.inside(path).is_some_and(|inside| is_credential(self.project.root(), &inside))
     }
@@ -310,10 +350,11 @@ impl Listing<'_> {
         self.excluded.extend(self.inside(path));
     }
 
-    /// The path relative to the project. None for the state directory and for `.git`.
+    /// The path relative to the project. None for the state directory, `.git` and data.
     fn inside(&self, path: &Path) -> Option<PathBuf> {
         let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
-        let inside = path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours);
+        let inside =
+            path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours && !self.is_data(path));
         inside.map(Path::to_owned)
     }
 }
@@ -336,9 +377,9 @@ mod tests {
 
     #[track_caller]
     fn check(root: &Path, files: &[&str], excluded: &str) {
-        let code = CodeSnapshot::take(&ProjectDir::new(root, None), &BTreeSet::new()).unwrap();
-        let paths: Vec<&str> =
-            code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
+        let (project, data) = (ProjectDir::new(root, None), [root.join("raw [1]")]);
+        let code = CodeSnapshot::list_without(&project, &BTreeSet::new(), &data).unwrap();
+        let paths: Vec<&str> = code.paths().map(|path| path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
         let notice = code.exclusion_notice().unwrap_or_default();
         assert_eq!(notice.strip_prefix("excluded from the code snapshot: "), Some(excluded));
@@ -349,6 +390,7 @@ mod tests {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
+        write(root, &["raw [1]/a"]);
         fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
         symlink("b", root.join("data/inside")).unwrap();
         symlink("/etc/hostname", root.join("data/outside")).unwrap();
@@ -364,11 +406,12 @@ mod tests {
         let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
         write(root, &files);
         write(root, &["inner/b", "inner/b.log", "venv/lib/c", "venv/d", ".dagmar/live/x"]);
+        write(root, &["raw [1]/tracked", "raw [1]/new"]);
         fs::write(root.join(".gitignore"), "*.log\n/target/\n").unwrap();
         fs::write(root.join("venv/.gitignore"), "*\n").unwrap();
         Repository::init(root.join("inner")).unwrap();
         let mut index = repository.index().unwrap();
-        for tracked in ["deep/a", "gone", "old.log"] {
+        for tracked in ["deep/a", "gone", "old.log", "raw [1]/tracked"] {
             index.add_path(Path::new(tracked)).unwrap();
         }
         index.write().unwrap();

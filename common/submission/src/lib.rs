@@ -5,7 +5,8 @@
 //!
 //! 1. [`source::pipeline`] collects the parameters and the configuration of a pipeline.
 //! 2. [`SubmissionBuilder::compile`] compiles it.
-//! 3. [`SubmissionBuilder::build`] uploads the code, and returns what `RunService::submit` takes.
+//! 3. [`SubmissionBuilder::build`] uploads the data and the code, and returns what
+//!    `RunService::submit` takes.
 //!
 //! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`.
 
@@ -14,6 +15,7 @@
 mod builder;
 pub mod code_snapshot;
 mod credential_files;
+mod data_parameters;
 pub mod git;
 mod in_place;
 pub mod pipeline_files;

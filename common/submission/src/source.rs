@@ -105,6 +105,7 @@ pub fn inherit_parameters(
     // Passed as variables, they are parsed by their declared types. The last duplicate wins.
     let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));
     source.environment.splice(0..0, inherited);
+    source.data_paths.clone_from(&record.context.data_paths);
 }
 
 /// Finds the configuration files of a run: `file` or the one that the environment names, otherwise

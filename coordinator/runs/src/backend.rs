@@ -1,7 +1,5 @@
 //! What differs between the runs of a cluster and those of a directory.
 
-use std::path::Path;
-
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::error::Error;
@@ -9,7 +7,8 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
-use dagmar_storage::{BlobSource, CodeManifest};
+use dagmar_storage::BlobSource;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::archive::Archive;
 use crate::{Retention, RunHistory, WorkingTree};
@@ -43,7 +42,8 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// Takes over a run whose process has died. Returns None if the run is not interrupted.
     fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error>;
 
-    fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
+    /// See [`RunService::upload`](dagmar_api::RunService::upload).
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error>;
 
     /// The directory in which steps without a code snapshot run.
     fn working_tree(&self) -> Option<&dyn WorkingTree> {

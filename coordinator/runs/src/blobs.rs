@@ -84,11 +84,10 @@ pub fn visit_snapshot(
 /// The files of a code snapshot; None if steps run in place.
 pub fn snapshot_fingerprints(
     snapshot: Option<Digest>,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+    store: &dyn BlobSource,
 ) -> Result<Option<InputFingerprints>, Error> {
-    let sources =
-        |manifest| Ok(InputFingerprints::from_manifest(&CodeManifest::decode(&read(manifest)?)?));
-    snapshot.map(sources).transpose()
+    let snapshot = snapshot.map(|root| dagmar_storage::code_snapshot::load(store, root));
+    Ok(snapshot.transpose()?.as_ref().map(InputFingerprints::of_snapshot))
 }
 
 /// Visits the inputs and outputs of steps. The inputs of a single-step run come from another run.

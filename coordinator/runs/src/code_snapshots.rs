@@ -128,10 +128,8 @@ pub struct SourceHistory {
 
 impl SourceHistory {
     pub fn of(archive: &Archive, store: &dyn BlobSource) -> Result<Self, Error> {
-        let read = |snapshot| {
-            blobs::snapshot_fingerprints(snapshot, &|blob| store.read_blob(blob))
-                .map(Option::unwrap_or_default)
-        };
+        let read =
+            |snapshot| blobs::snapshot_fingerprints(snapshot, store).map(Option::unwrap_or_default);
         let newest = &archive.manifest.record;
         let last = &newest.context;
         // Everything differs from a snapshot that is gone.

@@ -9,16 +9,13 @@ use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::{ComparedRun, Difference, PARAMETER_PREFIX};
 use dagmar_common::record::{NodeRecord, RunRecord};
+use dagmar_storage::code_snapshot::{self, SnapshotTexts};
 use dagmar_storage::{
-    BlobSource, CodeManifest, InputChange, InputComparison, InputContext, InputFingerprints,
-    writes_file,
+    BlobSource, InputChange, InputComparison, InputContext, InputFingerprints, writes_file,
 };
 
 use crate::archive::Archive;
-use crate::{RunBackend, RunHistory, blobs};
-
-/// Larger blobs are compared by hash only, so that they are never read into memory.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
+use crate::{RunBackend, RunHistory, blobs, code_snapshots};
 
 /// The locations where the input files of runs are found.
 pub struct InputFiles<'a> {
@@ -47,20 +44,23 @@ impl<'a> InputFiles<'a> {
             (self.fingerprints(&record, None)?, input_context(&[&record], &graph));
         let new = match (snapshot, self.working_tree) {
             _ if old.is_empty() => return Ok(Vec::new()),
-            (Some(snapshot), _) => InputFingerprints::from_manifest(&CodeManifest::decode(
-                &self.blobs.read_blob(snapshot)?,
-            )?),
+            (Some(snapshot), _) => {
+                InputFingerprints::of_snapshot(&code_snapshot::load(self.blobs, snapshot)?)
+            }
             (None, Some(root)) => {
                 InputFingerprints::read(root, graph.tasks.iter(), &input_context, &old)
             }
             (None, None) => return Ok(Vec::new()),
         };
-        let changes = self.compare([&old, &new], input_context, snapshot.is_some(), |comparison| {
-            let changed = graph.tasks.iter().flat_map(|task| comparison.changes(task));
-            let changed = changed.filter_map(|change| Some((change.path.clone()?, change)));
-            changed.collect::<BTreeMap<String, InputChange>>()
-        });
-        Ok(changes.values().map(|change| self.describe(change)).collect())
+        let snapshots = code_snapshots::all_snapshots(&record.context).into_iter().chain(snapshot);
+        let texts = SnapshotTexts::load(self.blobs, snapshots);
+        let changes =
+            self.compare([&old, &new], input_context, snapshot.map(|_| &texts), |comparison| {
+                let changed = graph.tasks.iter().flat_map(|task| comparison.changes(task));
+                let changed = changed.filter_map(|change| Some((change.path.clone()?, change)));
+                changed.collect::<BTreeMap<String, InputChange>>()
+            });
+        Ok(changes.values().map(|change| describe(change, &texts)).collect())
     }
 
     /// Adds the inputs of `step` that differ between two runs, in causal order, and moves the
@@ -78,13 +78,15 @@ impl<'a> InputFiles<'a> {
             |side: &ComparedRun| self.fingerprints(&side.record, side.steps.get(step));
         let [left, right] = [fingerprints_of(sides[0])?, fingerprints_of(sides[1])?];
         let (graph, records) = (&sides[1].graph, sides.map(|side| &side.record));
-        let has_snapshot = records[1].context.code_snapshot.is_some();
-        self.compare([&left, &right], input_context(&records, graph), has_snapshot, |comparison| {
+        let snapshots = records.iter().flat_map(|it| code_snapshots::all_snapshots(&it.context));
+        let texts = SnapshotTexts::load(self.blobs, snapshots);
+        let snapshot = records[1].context.code_snapshot.map(|_| &texts);
+        self.compare([&left, &right], input_context(&records, graph), snapshot, |comparison| {
             let mut changes = Vec::new();
             if !left.is_empty() && !right.is_empty() {
                 trace_changes(comparison, graph, task, &mut BTreeSet::new(), &mut changes);
             }
-            causes.extend(changes.iter().map(|change| self.describe(change)));
+            causes.extend(changes.iter().map(|change| describe(change, &texts)));
             causes.sort_by_cached_key(|cause| {
                 cause
                     .name
@@ -104,8 +106,7 @@ impl<'a> InputFiles<'a> {
         let step_snapshot = step.and_then(|step| step.code_snapshot(&record.context, None));
         let snapshot = step_snapshot.or(record.context.code_snapshot);
         // A run may have been imported without its snapshot.
-        let from_snapshot =
-            blobs::snapshot_fingerprints(snapshot, &|blob| self.blobs.read_blob(blob));
+        let from_snapshot = blobs::snapshot_fingerprints(snapshot, self.blobs);
         let mut sources = from_snapshot.ok().flatten().unwrap_or_default();
         if self.working_tree.is_none() {
             return Ok(sources);
@@ -125,41 +126,30 @@ impl<'a> InputFiles<'a> {
         &self,
         sources: [&InputFingerprints; 2],
         input_context: InputContext,
-        has_snapshot: bool,
+        snapshot: Option<&SnapshotTexts<'_>>,
         query: impl FnOnce(&InputComparison<'_>) -> T,
     ) -> T {
         let input_context =
-            if has_snapshot { input_context.with_snapshot() } else { input_context };
-        let text = |path: &str, blob: Option<Digest>| {
-            if has_snapshot {
-                self.text(blob?)
-            } else {
-                dagmar_storage::read_text_file(&self.working_tree?.join(path))
-            }
+            if snapshot.is_some() { input_context.with_snapshot() } else { input_context };
+        let text = |path: &str, blob: Option<Digest>| match snapshot {
+            Some(texts) => texts.read(blob?),
+            None => dagmar_storage::read_text_file(&self.working_tree?.join(path)),
         };
         query(&InputComparison::new(sources, &input_context, &text))
     }
+}
 
-    fn text(&self, blob: Digest) -> Option<String> {
-        let file = self.blobs.open_blob(blob).ok()?;
-        dagmar_storage::decode_text(dagmar_storage::regular_file::read(file, TEXT_BYTES_MAX).ok()?)
-    }
-
-    /// Names the first line that differs, if both versions of the file are stored.
-    fn describe(&self, change: &InputChange) -> Difference {
-        let texts = change.blobs().map(|blob| blob.and_then(|blob| self.text(blob)));
-        if let [Some(left), Some(right)] = &texts {
-            let pairs = left.lines().chain([""]).zip(right.lines().chain([""]));
-            if let Some((number, lines)) = (1..).zip(pairs).find(|(_, (a, b))| a != b) {
-                let texts = [lines.0, lines.1].map(|line| Some(line.to_owned()));
-                return Difference {
-                    name: format!("{}, line {number}", change.subject),
-                    values: texts,
-                };
-            }
+/// Names the first line that differs, if both versions of the file are stored.
+fn describe(change: &InputChange, texts: &SnapshotTexts<'_>) -> Difference {
+    let texts = change.blobs().map(|blob| blob.and_then(|blob| texts.read(blob)));
+    if let [Some(left), Some(right)] = &texts {
+        let pairs = left.lines().chain([""]).zip(right.lines().chain([""]));
+        if let Some((number, lines)) = (1..).zip(pairs).find(|(_, (a, b))| a != b) {
+            let values = [lines.0, lines.1].map(|line| Some(line.to_owned()));
+            return Difference { name: format!("{}, line {number}", change.subject), values };
         }
-        Difference { name: change.subject.clone(), values: change.describe_sides() }
     }
+    Difference { name: change.subject.clone(), values: change.describe_sides() }
 }
 
 /// The task of the step at a dot path.

@@ -8,6 +8,7 @@ mod backend;
 pub mod blobs;
 pub mod catch_up;
 pub mod code_snapshots;
+pub mod data_parameters;
 pub mod diff;
 pub mod dry_run;
 pub mod explain;

@@ -7,6 +7,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, check_run_id};
 use dagmar_common::record::Submission;
+use dagmar_storage::code_snapshot::SnapshotTexts;
 use dagmar_storage::{
     BlobSource, InputComparison, InputContext, InputFingerprints, MODIFIED_DURING_RUN,
     PACKAGE_PREFIX, PYTHON_PREFIX, UpstreamArtifacts,
@@ -68,12 +69,13 @@ fn check_inputs(
     let input_context =
         InputContext::new(&record.context.pipeline_file, values).with_composite_bindings(graph);
     let input_context = input_context.with_environment(tree.environment(graph)?);
-    let new = blobs::snapshot_fingerprints(exported, &|blob| store.read_blob(blob))?;
+    let new = blobs::snapshot_fingerprints(exported, store)?;
     let new = new.unwrap_or_else(|| {
         InputFingerprints::read(tree.root(), graph.tasks.iter(), &input_context, &old)
     });
+    let texts = SnapshotTexts::load(store, exported);
     let text = |path: &str, blob: Option<Digest>| match exported {
-        Some(_) => dagmar_storage::decode_text(store.read_blob(blob?).ok()?),
+        Some(_) => texts.read(blob?),
         None => dagmar_storage::read_text_file(&tree.root().join(path)),
     };
     let comparison = InputComparison::new([&old, &new], &input_context, &text);

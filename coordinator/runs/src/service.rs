@@ -1,6 +1,5 @@
 //! The implementation of [`RunService`]. Each method calls the module of its operation.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -21,7 +20,8 @@ use dagmar_common::record::watch::{
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_daemon::{clock, user};
 use dagmar_proto::v1;
-use dagmar_storage::{BlobStore, CodeManifest};
+use dagmar_storage::BlobStore;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
     RunBackend, blobs, diff, dry_run, gc, lifecycle, lineage, metrics, remove, reproduce, resolve,
@@ -131,8 +131,8 @@ impl<B: RunBackend> RunService for Runs<B> {
         Some(self.0.working_tree()?)
     }
 
-    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-        self.0.store_snapshot(root, manifest)
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.0.upload(on_progress, write)
     }
 }
 

@@ -62,6 +62,8 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.BlobService/GetStore", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/FindMissingBlobs", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/PutBlobs", Roles(SUBMITTERS_AND_WORKERS)),
+    ("/dagmar.v1.BlobService/GetUploadOffset", Roles(SUBMITTERS)),
+    ("/dagmar.v1.BlobService/PutBlobParts", Roles(SUBMITTERS)),
     ("/dagmar.v1.BlobService/GetBlobs", Roles(VIEWERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/PutCheckpoint", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCheckpoint", Roles(WORKERS)),
@@ -131,12 +133,13 @@ pub fn is_leader_only(path: &str) -> bool {
 /// Streams on which a healthy client may send nothing for hours.
 const IDLE_STREAMS: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
 /// All other streaming methods, except those of peers.
-const STREAMS: [&str; 10] = [
+const STREAMS: [&str; 11] = [
     "/dagmar.v1.RunService/GetRun",
     "/dagmar.v1.RunService/GetRunLog",
     "/dagmar.v1.RunService/WatchRun",
     "/dagmar.v1.RunService/ReadLogs",
     "/dagmar.v1.BlobService/PutBlobs",
+    "/dagmar.v1.BlobService/PutBlobParts",
     "/dagmar.v1.BlobService/GetBlobs",
     "/dagmar.v1.ClusterService/GetBackup",
     "/grpc.health.v1.Health/Watch",

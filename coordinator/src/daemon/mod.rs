@@ -197,7 +197,12 @@ fn run_daemon(
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(ScheduleGrpc::server(coordinator.handle().clone(), runs, destinations.clone()))
+        .add_service(ScheduleGrpc::server(
+            coordinator.handle().clone(),
+            runs,
+            destinations.clone(),
+            blobs.clone(),
+        ))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.server())

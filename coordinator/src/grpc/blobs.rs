@@ -5,6 +5,7 @@
 
 mod checkpoint_files;
 mod deletion_lock;
+mod partial_blobs;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -33,8 +34,10 @@ use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::deletion_lock::RunStartGuard;
+use self::partial_blobs::PartialBlob;
 use super::handlers::{blocking, malformed_error, malformed_status};
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
+use crate::auth::caller::Caller;
 use crate::free_space;
 use crate::grpc::checkpoints;
 
@@ -124,6 +127,7 @@ impl ClusterBlobs {
     pub fn expired(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
         let cutoff = clock::system(now) - BLOB_RETENTION;
         checkpoints::expire(&self.store, cutoff)?;
+        partial_blobs::remove_expired(&self.store)?;
         self.older_than(cutoff)
     }
 
@@ -217,6 +221,21 @@ impl ClusterBlobs {
         }
     }
 
+    /// Passes received blobs on to the shared store.
+    async fn finish_upload(
+        &self,
+        stored: Result<Vec<Digest>, Error>,
+    ) -> Result<Response<v1::PutBlobsResponse>, Status> {
+        let stored =
+            stored.map_err(|error| to_status(&transient_if_disk_full(error, &self.store)))?;
+        if let Some(NamedStore { store, .. }) = &self.shared {
+            let sent = store.with_health_checks(store.upload(&self.store, &stored)).await;
+            sent.map_err(status_with_host)?;
+        }
+        let has_recent_deletions = !self.recently_removed().is_empty();
+        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions }))
+    }
+
     async fn missing_locally(&self, blobs: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let missing = move |store: &BlobStore| {
             Ok(blobs.into_iter().filter(|blob| !store.renew(*blob)).collect::<Vec<Digest>>())
@@ -307,15 +326,27 @@ impl BlobService for ClusterBlobs {
         &self,
         request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        let stored = receive_blobs(&self.store, request.into_inner()).await;
-        let stored =
-            stored.map_err(|error| to_status(&transient_if_disk_full(error, &self.store)))?;
-        if let Some(NamedStore { store, .. }) = &self.shared {
-            let sent = store.with_health_checks(store.upload(&self.store, &stored)).await;
-            sent.map_err(status_with_host)?;
-        }
-        let has_recent_deletions = !self.recently_removed().is_empty();
-        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions }))
+        self.finish_upload(receive_blobs(&self.store, request.into_inner()).await).await
+    }
+
+    async fn get_upload_offset(
+        &self,
+        request: Request<v1::GetUploadOffsetRequest>,
+    ) -> Result<Response<v1::GetUploadOffsetResponse>, Status> {
+        let uploader = Caller::of(request.extensions()).submitter().name;
+        let blob = parse_digest(&request.into_inner().digest)?;
+        let offset = move |store: &BlobStore| Ok(partial_blobs::offset(store, &uploader, blob));
+        let offset = blocking(&self.store, offset).await?;
+        Ok(Response::new(v1::GetUploadOffsetResponse { offset }))
+    }
+
+    async fn put_blob_parts(
+        &self,
+        request: Request<Streaming<v1::BlobPart>>,
+    ) -> Result<Response<v1::PutBlobsResponse>, Status> {
+        let uploader = Caller::of(request.extensions()).submitter().name;
+        let stored = receive_parts(&self.store, &uploader, request.into_inner()).await;
+        self.finish_upload(stored.map(|blob| vec![blob])).await
     }
 
     async fn get_blobs(
@@ -417,6 +448,29 @@ async fn receive_blobs(
     let stored = writer.blobs().collect();
     block_in_place(|| writer.commit_durably())?;
     Ok(stored)
+}
+
+/// Returns the blob when it is durable. If the stream ends early, its parts stay.
+async fn receive_parts(
+    store: &BlobStore,
+    uploader: &str,
+    mut parts: Streaming<v1::BlobPart>,
+) -> Result<Digest, Error> {
+    let mut open = None;
+    while let Some(part) = parts.message().await.map_err(|status| from_status(&status))? {
+        let blob = parse_digest(&part.digest).map_err(|status| from_status(&status))?;
+        let mut partial = match open.take() {
+            Some(partial) => partial,
+            None => block_in_place(|| PartialBlob::open(store, uploader, blob, part.offset))?,
+        };
+        block_in_place(|| partial.append(blob, part.offset, &part.data))?;
+        if part.is_last {
+            return block_in_place(|| partial.commit()).map(|()| blob);
+        }
+        open = Some(partial);
+    }
+    Err(Error::new(Code::Usage, "the stream ended before the last part of the blob")
+        .with_help("continue at the offset that GetUploadOffset returns"))
 }
 
 /// Marks a full disk as transient, so that workers keep their files and retry.

@@ -27,6 +27,7 @@ use crate::background::cron::{
     self, LATE_THRESHOLD, RECENT_MAX, ScheduleHistory, parse_schedule, run_id_at,
 };
 use crate::background::leader_state;
+use crate::grpc::blobs::ClusterBlobs;
 use crate::grpc::submit_yaml;
 use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
@@ -40,6 +41,7 @@ struct ScheduleStore {
     driver: DriverHandle,
     runs: Arc<dyn RunService>,
     destinations: Arc<Destinations>,
+    blobs: ClusterBlobs,
 }
 
 impl ScheduleGrpc {
@@ -47,8 +49,9 @@ impl ScheduleGrpc {
         driver: DriverHandle,
         runs: Arc<dyn RunService>,
         destinations: Arc<Destinations>,
+        blobs: ClusterBlobs,
     ) -> ScheduleServiceServer<ScheduleGrpc> {
-        let store = ScheduleStore { driver, runs, destinations };
+        let store = ScheduleStore { driver, runs, destinations, blobs };
         ScheduleServiceServer::new(ScheduleGrpc(Arc::new(store)))
     }
 }
@@ -73,6 +76,7 @@ impl ScheduleStore {
         let run = submission(request.clone()).map_err(|error| malformed(error.to_string()))?;
         self.destinations.check(&run.context)?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
+        let _guard = self.blobs.lock_for_run_start(&run)?;
         let now = clock::wall();
         // A schedule keeps its history if its times do not change.
         let unchanged = self.list()?.into_iter().find(|existing| {

@@ -23,9 +23,9 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
     let path = project.path(path);
     for (file, mut bytes) in contents(&path) {
-        // A code snapshot is named by its hash, so a changed one would count as damaged.
-        let snapshot = [&MAGIC[..], &(EnvelopeKind::CodeSnapshot as u16).to_le_bytes()].concat();
-        let is_envelope = |rest: &[u8]| rest.starts_with(&MAGIC) && !rest.starts_with(&snapshot);
+        // The listing of a tree is named by its hash, so a changed one would count as damaged.
+        let listing = [&MAGIC[..], &(EnvelopeKind::TreeNode as u16).to_le_bytes()].concat();
+        let is_envelope = |rest: &[u8]| rest.starts_with(&MAGIC) && !rest.starts_with(&listing);
         let starts = (0..bytes.len()).filter(|at| is_envelope(&bytes[*at..]));
         for at in starts.collect::<Vec<_>>() {
             bytes[at..at + MAGIC.len()].copy_from_slice(&PRERELEASE_MAGIC);

@@ -1,5 +1,6 @@
 //! The conformance suite of `RunService`: every test runs against a directory and a cluster.
 
+mod data_parameters;
 mod descriptions;
 mod inspection;
 mod lifecycle;

@@ -79,9 +79,9 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
             target.service.collect_garbage(request).map(|response| response.blob_count)
         };
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
-        // The manifest of a snapshot that is never submitted.
-        let manifest = dagmar_storage::CodeManifest::new(Vec::new()).unwrap();
-        target.service.upload_snapshot(&target.project.path(""), &manifest).unwrap();
+        // A blob that is never submitted.
+        let (blob, content) = (dagmar_common::ids::Digest::of(b"orphan"), b"orphan");
+        target.service.upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec())).unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
         crate::support::project::wait_until("the blob is old enough", || {
             (collect(Some(Span(0)), true) == Ok(1)).then_some(())

@@ -16,7 +16,7 @@ use dagmar_storage::tree::{
     self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree,
     TreeWriter,
 };
-use dagmar_storage::{BlobStore, BlobWriter, CodeManifest, files, hash};
+use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, files, hash};
 use dagmar_supervisor::masks::Masks;
 
 use super::EndedTrial;
@@ -37,7 +37,7 @@ pub struct PutSource<'a> {
     /// A failed step stores whatever it wrote, so a missing file is not a second error.
     pub has_succeeded: bool,
     /// The copy of a project in which the step ran, if it had one of its own.
-    pub project: Option<(&'a Path, &'a CodeManifest)>,
+    pub project: Option<(&'a Path, &'a tree::Tree)>,
     /// The workspace, if the step has ended in one. Its files can be moved into the store.
     pub disposable: Option<&'a Path>,
     /// Hard links to files that the step's code has put, and may have deleted since.
@@ -61,10 +61,10 @@ impl<'a> PutSource<'a> {
     /// Whether a file is an unchanged one of the project. These may be older than what other steps
     /// write, so only a pattern that names one stores it.
     fn is_project_file(&self, location: &Path) -> bool {
-        self.project.is_some_and(|(root, manifest)| {
+        self.project.is_some_and(|(root, snapshot)| {
             location
                 .strip_prefix(root)
-                .is_ok_and(|path| manifest.is_unmodified_copy(path, location))
+                .is_ok_and(|path| code_snapshot::is_unmodified_copy(snapshot, path, location))
         })
     }
 }

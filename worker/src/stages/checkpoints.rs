@@ -17,9 +17,10 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::step_path::format_step_path;
+use dagmar_storage::code_snapshot::SnapshotTexts;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
-use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, read_text_file};
+use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -88,13 +89,14 @@ impl Workspaces {
     /// The files of its project that a trial reads, with their hashes.
     fn project_inputs(&self, start: &StartTrial) -> Result<String, Error> {
         let Some(code) = start.code_snapshot else { return Ok(String::new()) };
-        let (store, (manifest, _)) = (self.store()?, self.project(code)?);
+        let snapshot = self.project(code)?;
+        let texts = SnapshotTexts::new(self, &snapshot);
         let values: Vec<_> = start.scope.flatten().into_iter().collect();
         let context = InputContext::new("", &values).with_snapshot();
-        let text = |_: &str, blob: Option<Digest>| read_text_file(&store.path(blob?));
+        let text = |_: &str, blob: Option<Digest>| texts.read(blob?);
         // Against an empty project, each file that is read is a change.
         let (empty, current) =
-            (InputFingerprints::default(), InputFingerprints::from_manifest(&manifest));
+            (InputFingerprints::default(), InputFingerprints::of_snapshot(&snapshot));
         let inputs = InputComparison::new([&empty, &current], &context, &text).changes(&start.task);
         let lines =
             inputs.iter().filter_map(|it| Some(format!("{} {}\n", it.subject, it.blobs()[1]?)));

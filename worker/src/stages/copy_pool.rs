@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_storage::code_snapshot;
 use dagmar_supervisor::sync::lock;
 
 use super::project_copy::ProjectCopy;
@@ -111,9 +112,9 @@ impl Workspaces {
 
     fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
         let unpack = |path: &Path| {
-            let (manifest, verified_at) = self.project(code)?;
-            manifest.unpack(self.store()?, path, verified_at)?;
-            let copy = ProjectCopy::new(code, manifest, path.to_owned());
+            let snapshot = self.project(code)?;
+            code_snapshot::unpack(self, &snapshot, path)?;
+            let copy = ProjectCopy::new(code, snapshot, path.to_owned());
             copy.map_err(|error| Error::storage("read", path, &error))
         };
         // A project that cannot be fetched gets no second try.

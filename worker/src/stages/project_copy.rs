@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
-use dagmar_storage::CodeManifest;
+use dagmar_storage::code_snapshot;
+use dagmar_storage::tree::Tree;
 
 use crate::remove_dir::remove_all;
 
@@ -26,7 +27,7 @@ const RELIABLE_CTIME_FILESYSTEMS: [u32; 5] =
 pub struct ProjectCopy {
     pub code: Digest,
     pub path: PathBuf,
-    pub manifest: Arc<CodeManifest>,
+    pub snapshot: Arc<Tree>,
     root: Node,
     /// A time before the last trial started. Later changes of a file give it at least this time.
     moved_at: FileTime,
@@ -50,13 +51,9 @@ struct Stamp {
 
 impl ProjectCopy {
     /// Takes a directory into which the project was just unpacked.
-    pub fn new(
-        code: Digest,
-        manifest: Arc<CodeManifest>,
-        path: PathBuf,
-    ) -> io::Result<ProjectCopy> {
+    pub fn new(code: Digest, snapshot: Arc<Tree>, path: PathBuf) -> io::Result<ProjectCopy> {
         let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
-        Ok(ProjectCopy { code, path, manifest, root, moved_at: (0, 0) })
+        Ok(ProjectCopy { code, path, snapshot, root, moved_at: (0, 0) })
     }
 
     pub fn move_to(&mut self, path: PathBuf) -> io::Result<()> {
@@ -101,7 +98,8 @@ impl ProjectCopy {
     }
 
     fn has_content(&self, file: &Path) -> bool {
-        file.strip_prefix(&self.path).is_ok_and(|name| self.manifest.is_unmodified_copy(name, file))
+        file.strip_prefix(&self.path)
+            .is_ok_and(|name| code_snapshot::is_unmodified_copy(&self.snapshot, name, file))
     }
 }
 
@@ -138,7 +136,9 @@ fn ctime_of(metadata: &Metadata) -> FileTime {
 mod tests {
     use std::process::Command;
 
-    use dagmar_storage::{BlobStore, ManifestContent, ManifestEntry};
+    use dagmar_common::data::{FileContent, FileLocation};
+    use dagmar_storage::BlobStore;
+    use dagmar_storage::tree::Entry;
     use tempfile::TempDir;
 
     use super::*;
@@ -148,18 +148,15 @@ mod tests {
         let store = BlobStore::open(&directory.join("blobs")).unwrap();
         let mut writer = store.writer().unwrap();
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
-            let blob = Digest::of(text);
-            writer.append(blob, text, true).unwrap();
-            ManifestEntry {
-                path: path.into(),
-                content: ManifestContent::File { blob, size: 2, is_executable: false },
-            }
+            let (hash, location) = (Digest::of(text), FileLocation::Blob);
+            writer.append(hash, text, true).unwrap();
+            Entry::file(path, FileContent { hash, size: 2, is_executable: false, location })
         });
         writer.commit().unwrap();
-        let manifest = Arc::new(CodeManifest::new(entries.to_vec()).unwrap());
+        let snapshot = Arc::new(Tree::new(entries.to_vec()).unwrap());
         let path = directory.join("new");
-        manifest.unpack(&store, &path, std::time::SystemTime::now()).unwrap();
-        let mut copy = ProjectCopy::new(Digest::of(b""), manifest, path).unwrap();
+        code_snapshot::unpack(&store, &snapshot, &path).unwrap();
+        let mut copy = ProjectCopy::new(Digest::of(b""), snapshot, path).unwrap();
         copy.move_to(directory.join("step")).unwrap();
         let status = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
         assert!(status.unwrap().success(), "{script}");

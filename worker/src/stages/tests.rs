@@ -7,13 +7,14 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
 
 use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::Code;
 use dagmar_common::graph::Catalog;
 use dagmar_common::lease::{ExitReason, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_storage::{CodeManifest, ManifestContent, ManifestEntry};
+use dagmar_storage::tree::{Entry, Tree};
 use tempfile::TempDir;
 
 use super::*;
@@ -150,10 +151,15 @@ fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> St
 
 /// The project with one file.
 fn project(remote: &MemoryStore) -> Digest {
-    let content = ManifestContent::File { blob: remote.add(TEXT), size: 4, is_executable: false };
-    let manifest =
-        CodeManifest::new(vec![ManifestEntry { path: "a/b.csv".into(), content }]).unwrap();
-    remote.add(&manifest.encode())
+    let (hash, location) = (remote.add(TEXT), FileLocation::Blob);
+    let file =
+        Entry::file("a/b.csv", FileContent { hash, size: 4, is_executable: false, location });
+    let directory = TempDir::new().unwrap();
+    let store = BlobStore::open(directory.path()).unwrap();
+    let mut writer = store.writer().unwrap();
+    let root = Tree::new(vec![file]).unwrap().store_listing(&mut writer).unwrap().reference.root;
+    writer.commit().unwrap();
+    remote.add(&store.content(root).unwrap())
 }
 
 #[test]

@@ -3,11 +3,10 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use dagmar_common::artifact::{PUT_LINKS_DIR, PathPattern};
 use dagmar_common::error::{Code, Error};
@@ -17,8 +16,8 @@ use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::output::OutputKind;
-use dagmar_storage::tree::{Existing, Unpacker, stays_inside};
-use dagmar_storage::{BlobSource, BlobStore, CodeManifest, artifact_mtime};
+use dagmar_storage::tree::{ContentReader, Existing, Tree, Unpacker, stays_inside};
+use dagmar_storage::{BlobSource, BlobStore, artifact_mtime, code_snapshot};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
@@ -47,7 +46,7 @@ const OBJECTS_PREFIX: &str = "objects-";
 
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
-type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
+type Project = Arc<Mutex<Option<Arc<Tree>>>>;
 
 /// A trial's own directory for the objects that its function receives and returns. In a shared
 /// directory, the items of a map would see each other's objects.
@@ -309,7 +308,7 @@ impl Workspaces {
         let step = PutSource {
             directory: &ended.directory,
             has_succeeded,
-            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
+            project: copy.map(|copy| (&*copy.path, &*copy.snapshot)),
             disposable: ended.workspace.as_ref().map(Workspace::path),
             preserved: Some(&preserved),
             masks: ended.masks.as_deref(),
@@ -394,8 +393,8 @@ impl Workspaces {
         lock(&self.projects).remove(&code);
     }
 
-    /// A project, and the time at which all of its files were checked.
-    pub(super) fn project(&self, code: Digest) -> Result<(Arc<CodeManifest>, SystemTime), Error> {
+    /// The listing of a project, whose files are fetched with it.
+    pub(super) fn project(&self, code: Digest) -> Result<Arc<Tree>, Error> {
         let project = {
             let mut projects = lock(&self.projects);
             if projects.len() >= VERIFIED_PROJECTS_MAX && !projects.contains_key(&code) {
@@ -407,14 +406,9 @@ impl Workspaces {
         if let Some(project) = &*project {
             return Ok(project.clone());
         }
-        self.ensure_local([code])?;
-        let store = self.store()?;
-        let (mut bytes, path) = (Vec::new(), store.path(code));
-        let read = store.read(code)?.read_to_end(&mut bytes);
-        read.map_err(|error| Error::storage("read", &path, &error))?;
-        let manifest = Arc::new(CodeManifest::decode(&bytes)?);
-        self.ensure_local(manifest.blobs())?;
-        Ok(project.insert((manifest, SystemTime::now())).clone())
+        let snapshot = code_snapshot::load(self, code)?;
+        ContentReader::new(self).prefetch(snapshot.files().map(|(_, content)| content))?;
+        Ok(project.insert(Arc::new(snapshot)).clone())
     }
 
     /// Fetches blobs that are missing or damaged: after a power failure the end of a file may be

@@ -10,7 +10,7 @@ use serde_json::{Map, Value as Json};
 use super::DeclarationIndex;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Source;
-use crate::spec::read_typed;
+use crate::spec::{accepts_input, parse_input, read_typed};
 use crate::yaml::{self, View, to_value};
 
 type Values = BTreeMap<Arc<str>, Value>;
@@ -68,7 +68,8 @@ pub(super) fn from_environment(
             let is_known = |name: &str| declared.find(name).is_some();
             let name = parameter::name_after_prefix(prefix, variable, is_known);
             let Some(name) = name.filter(|name| parameter::is_name(name)) else { continue };
-            match declared.kind_of(&name).parse_variable(text) {
+            let kind = declared.kind_of(&name);
+            match kind.parse_variable(text).or_else(|| parse_input(kind, text)) {
                 Some(value) => {
                     values.insert(name.into(), value);
                 }
@@ -106,7 +107,7 @@ pub(super) fn from_arguments(
             continue;
         }
         declared.warn_if_undeclared(name, report);
-        match declared.kind_of(name).parse(text) {
+        match parse_input(declared.kind_of(name), text) {
             Some(value) => {
                 values.insert(name.into(), value);
             }
@@ -136,7 +137,7 @@ pub(super) fn from_program(
         declared.warn_if_undeclared(name, report);
         let (kind, value) = (declared.kind_of(name), Value::from_json(json));
         let typed = match json {
-            _ if kind.accepts(&value) => Some(value.clone()),
+            _ if accepts_input(kind, &value) => Some(value.clone()),
             Json::Number(number) => kind.parse(&number.to_string()),
             _ => None,
         };

@@ -28,7 +28,7 @@ use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
-pub(crate) use parameter::{ParameterSpec, describe_kind, read_typed};
+pub(crate) use parameter::{ParameterSpec, accepts_input, describe_kind, parse_input, read_typed};
 pub(crate) use pipeline::{read, report_empty};
 
 use crate::condition::References;

@@ -49,17 +49,35 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
         ParameterKind::Text => "a string",
         ParameterKind::List => "a list",
         ParameterKind::Object => "an object",
-        ParameterKind::File => "a file",
-        ParameterKind::Dir => "a directory",
+        ParameterKind::File => "the path of a file",
+        ParameterKind::Dir => "the path of a directory",
     }
+}
+
+/// Whether a user may give this value. A `file` or a `dir` may be a path or a URL, which the client
+/// replaces by a reference when it submits a run.
+pub(crate) fn accepts_input(kind: ParameterKind, value: &Value) -> bool {
+    kind.accepts(value) || kind.is_data() && value.as_text().is_some_and(|path| !path.is_empty())
+}
+
+/// Reads a text from a user as this type; None if it does not fit.
+pub(crate) fn parse_input(kind: ParameterKind, text: &str) -> Option<Value> {
+    if !kind.is_data() {
+        return kind.parse(text);
+    }
+    // The values of an earlier run, and those from the API, come as JSON.
+    let json = Value::parse(text).ok().filter(|_| text.starts_with(['{', '"']));
+    Some(json.unwrap_or_else(|| Value::text(text))).filter(|value| accepts_input(kind, value))
 }
 
 /// Reads a value as its declared type; None if it does not match. The type also disambiguates plain
 /// scalars: `1.10` can be a string, and `1e5` a number.
 pub(crate) fn read_typed(kind: ParameterKind, yaml: Yaml<'_>, value: Value) -> Option<Value> {
     match yaml.view() {
-        _ if kind.accepts(&value) => Some(value),
-        View::Scalar(scalar) if scalar.is_plain && !scalar.is_null() => kind.parse(scalar.text),
+        _ if accepts_input(kind, &value) => Some(value),
+        View::Scalar(scalar) if scalar.is_plain && !scalar.is_null() => {
+            parse_input(kind, scalar.text)
+        }
         _ => None,
     }
 }
@@ -192,7 +210,8 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     }
     let message = format!("unknown parameter type `{}`", sanitize(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
-    let all = "expected one of: any, boolean, integer, number, text, list, object".to_owned();
+    let all =
+        "expected one of: any, boolean, integer, number, text, list, object, file, dir".to_owned();
     report.error(DiagnosticCode::Declaration, word.span, message).help(help.unwrap_or(all));
     None
 }

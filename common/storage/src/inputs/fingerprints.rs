@@ -9,15 +9,16 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use dagmar_common::data::FileContent;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 
 use crate::blob_store::hash;
-use crate::code_manifest::{CodeManifest, ManifestContent};
 use crate::inputs::paths::{is_outside, resolve};
 use crate::inputs::references::{InputContext, InputReferences};
 use crate::inputs::upstream::WrittenFiles;
+use crate::tree::{EntryKind, Tree};
 
 const VERSION: u16 = 1;
 /// Larger files are identified by size and modification time.
@@ -151,21 +152,17 @@ impl InputFingerprints {
     }
 
     /// The fingerprints of a code snapshot.
-    pub fn from_manifest(manifest: &CodeManifest) -> InputFingerprints {
-        let file = |entry: &crate::ManifestEntry| match entry.content {
-            ManifestContent::File { blob, size, is_executable } => {
-                let is_executable = Some(is_executable);
-                let fingerprint =
-                    FileFingerprint { hash: Some(blob), size, changed_at: 0, is_executable };
-                Some((entry.path.to_str()?.to_owned(), Some(fingerprint)))
-            }
-            ManifestContent::Link { .. } => None,
+    pub fn of_snapshot(snapshot: &Tree) -> InputFingerprints {
+        let file = |(path, content): (&Path, &FileContent)| {
+            let (hash, is_executable) = (Some(content.hash), Some(content.is_executable));
+            let fingerprint =
+                FileFingerprint { hash, size: content.size, changed_at: 0, is_executable };
+            Some((path.to_str()?.to_owned(), Some(fingerprint)))
         };
-        let mut fingerprints =
-            InputFingerprints(manifest.entries().iter().filter_map(file).collect());
+        let mut fingerprints = InputFingerprints(snapshot.files().filter_map(file).collect());
         let mut budget = LINKED_FILES_MAX;
-        for entry in (0..LINK_DEPTH_MAX).flat_map(|_| manifest.entries()) {
-            if let ManifestContent::Link { target } = &entry.content {
+        for entry in (0..LINK_DEPTH_MAX).flat_map(|_| snapshot.entries()) {
+            if let EntryKind::Link(target) = &entry.kind {
                 budget -= fingerprints.add_linked(&entry.path, target, budget);
             }
         }

@@ -20,7 +20,7 @@ use crate::{is_ignored_dir, regular_file};
 /// Identifies a directory as a Python virtual environment.
 const VENV_MARKER_FILE: &str = "pyvenv.cfg";
 /// Larger files are not scanned for references.
-const TEXT_BYTES_MAX: u64 = 256 << 10;
+pub(crate) const TEXT_BYTES_MAX: u64 = 256 << 10;
 /// After scanning this much text, a task is assumed to read every file.
 const TOTAL_TEXT_BYTES_MAX: usize = 4 << 20;
 /// The nesting depth of composites up to which parameter bindings are followed.

@@ -30,7 +30,9 @@ pub use overlay::{overlay, select};
 use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};
 pub use walk::{Found, Unsupported, Walk};
-pub use write::{BlobSink, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter};
+pub use write::{
+    BlobSink, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter, changed_while_stored,
+};
 
 use crate::BlobSource;
 

@@ -28,6 +28,18 @@ pub trait BlobSink {
 
     /// Stores a file, and returns its hash and its size. `path` is its name in the tree.
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error>;
+
+    /// Stores a file whose hash and size are known. Fails if it has others.
+    fn put_hashed(
+        &mut self,
+        blob: Digest,
+        size: u64,
+        file: File,
+        path: &Path,
+    ) -> Result<(), Error> {
+        let is_same = self.put_file(file, path)? == (blob, size);
+        if is_same { Ok(()) } else { Err(changed_while_stored(path)) }
+    }
 }
 
 /// The typical size of packs. Where a pack ends depends only on the contents of its files, so two
@@ -157,7 +169,7 @@ impl<'a> TreeWriter<'a> {
             return if size > PACKED_FILE_BYTES_MAX {
                 Ok((hash, size))
             } else {
-                Err(changed(path))
+                Err(changed_while_stored(path))
             };
         }
         let start = self.open_pack.len();
@@ -204,8 +216,10 @@ impl<'a> TreeWriter<'a> {
                 if is_small { !self.slots.contains_key(hash) } else { missing.remove(hash) };
             if is_needed {
                 let file = reopen(path).map_err(|error| Error::storage("read", path, &error))?;
-                if self.store(path, file, *size)? != (*hash, *size) {
-                    return Err(changed(path));
+                if !is_small {
+                    self.sink.put_hashed(*hash, *size, file, path)?;
+                } else if self.store(path, file, *size)? != (*hash, *size) {
+                    return Err(changed_while_stored(path));
                 }
             }
         }
@@ -258,7 +272,7 @@ impl<'a> TreeWriter<'a> {
     }
 }
 
-fn changed(path: &Path) -> Error {
+pub fn changed_while_stored(path: &Path) -> Error {
     let message = format!("`{}` changed while it was being stored", display_path(path));
     Error::new(Code::BadProject, message)
         .with_help("wait until nothing writes to it, and try again")

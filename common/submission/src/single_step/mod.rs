@@ -51,7 +51,9 @@ impl SubmissionBuilder<'_> {
         let latest =
             if reference == "@latest" { self.latest_full_run(&source.file)? } else { None };
         let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
-        let inputs = StepInputs::recorded(self.service.run_log(&run)?, path, attempt)?;
+        let run_log = self.service.run_log(&run)?;
+        source.data_paths.clone_from(&run_log.record.context.data_paths);
+        let inputs = StepInputs::recorded(run_log, path, attempt)?;
         // Passed as variables, they are parsed by their declared types. The last duplicate wins.
         let values = inputs.values.iter();
         let variables = values.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));

@@ -11,6 +11,7 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
+use dagmar_storage::code_snapshot::SnapshotTexts;
 use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamArtifacts};
 
 use super::plan;
@@ -68,9 +69,7 @@ pub(crate) fn find(
         None => ImageChanges::on_client(archive, &submission.context)?,
     };
     let old = SourceHistory::of(archive, backend)?;
-    let snapshot = blobs::snapshot_fingerprints(submission.context.code_snapshot, &|blob| {
-        backend.read_blob(blob)
-    })?;
+    let snapshot = blobs::snapshot_fingerprints(submission.context.code_snapshot, backend)?;
     let root = tree.filter(|_| snapshot.is_none()).map(|tree| tree.root());
     let new = match (root, snapshot) {
         (Some(root), _) => {
@@ -81,9 +80,10 @@ pub(crate) fn find(
         (None, snapshot) => snapshot.unwrap_or_default().with_environment(&input_context),
     };
     let input_context = if root.is_none() { input_context.with_snapshot() } else { input_context };
+    let texts = SnapshotTexts::load(backend, submission.context.code_snapshot);
     let text = |path: &str, blob: Option<Digest>| match root {
         Some(root) => dagmar_storage::read_text_file(&root.join(path)),
-        None => dagmar_storage::decode_text(backend.read_blob(blob?).ok()?),
+        None => texts.read(blob?),
     };
     let compare = |old| InputComparison::new([old, &new], &input_context, &text);
     let comparisons: Vec<_> = old.versions().iter().map(compare).collect();

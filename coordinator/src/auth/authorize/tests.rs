@@ -28,6 +28,8 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.BlobService/GetCacheEntry         .....w.
 /dagmar.v1.BlobService/GetCheckpoint         .....w.
 /dagmar.v1.BlobService/GetStore              ..soaw.
+/dagmar.v1.BlobService/GetUploadOffset       ..soa..
+/dagmar.v1.BlobService/PutBlobParts          ..soa..
 /dagmar.v1.BlobService/PutBlobs              ..soaw.
 /dagmar.v1.BlobService/PutCacheEntry         .....w.
 /dagmar.v1.BlobService/PutCheckpoint         .....w.

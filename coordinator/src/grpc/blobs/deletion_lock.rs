@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_runs::blobs::visit_snapshot;
+use dagmar_common::record::Submission;
+use dagmar_runs::data_parameters;
+use dagmar_storage::references::References;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
@@ -27,19 +29,18 @@ pub struct DeletionLock {
 pub type RunStartGuard<'a> = RwLockReadGuard<'a, AtomicU64>;
 
 impl ClusterBlobs {
-    /// Blocks deletions while a run with this code snapshot starts. Fails if the snapshot has lost
-    /// files since its upload. Call it outside the async runtime.
-    pub fn lock_for_run_start(&self, snapshot: Option<Digest>) -> Result<RunStartGuard<'_>, Error> {
+    /// Blocks deletions while a run starts or is scheduled. Fails if its data is not stored, or if its
+    /// code snapshot has lost files since the upload. Call it outside the async runtime.
+    pub fn lock_for_run_start(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         let guard = self.deletion_lock.started_runs.blocking_read();
         guard.fetch_add(1, Ordering::Relaxed);
+        data_parameters::check(submission, self, &|blobs| self.renew_or_miss(blobs))?;
         if self.recently_removed().is_empty() {
             return Ok(guard);
         }
         let mut referenced = HashSet::new();
-        if let Some(manifest) = snapshot {
-            visit_snapshot(manifest, &|blob| self.read(blob), &mut |blob| {
-                _ = referenced.insert(blob)
-            })?;
+        if let Some(root) = submission.context.code_snapshot {
+            References::new(self, &mut |used| _ = referenced.insert(used.blob())).tree(root)?;
         }
         let mut maybe_removed: Vec<Digest> = Vec::new();
         for (_, blobs) in self.recently_removed().iter() {
@@ -51,6 +52,20 @@ impl ClusterBlobs {
         Err(Error::new(Code::FilesMissing, "files of this project were deleted during the upload")
             .with_detail("a removed run had the same files")
             .with_help("submit again to upload the files again"))
+    }
+
+    /// Returns the blobs that are not stored. The others count as just used, unless the store is
+    /// shared.
+    fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let blobs_without = |is_stored: &dyn Fn(Digest) -> bool| {
+            blobs.iter().copied().filter(|blob| !is_stored(*blob)).collect()
+        };
+        if !self.is_shared() {
+            return Ok(blobs_without(&|blob| self.store.renew(blob)));
+        }
+        let stored: HashSet<Digest> =
+            self.sizes(blobs)?.into_iter().map(|(blob, _)| blob).collect();
+        Ok(blobs_without(&|blob| stored.contains(&blob)))
     }
 
     /// Blocks runs from starting, and returns how many have started so far. Call it outside the

@@ -687,8 +687,9 @@ pub const PARAMETER: Keys = Keys {
             "type",
             Text,
             "The type against which values are validated: `any`, `boolean`, `integer`, `number`, \
-             `text`, `list` or `object`. `bool`, `int`, `float`, `string`, `str`, `array` and \
-             `dict` are accepted too.",
+             `text`, `list`, `object`, `file` or `dir`. `bool`, `int`, `float`, `string`, `str`, \
+             `array` and `dict` are accepted too. A `file` or `dir` is given as a path or a bucket \
+             URL, and steps get it as a read-only path.",
         )
         .default("the type of `default`"),
         key(

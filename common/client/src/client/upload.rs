@@ -1,0 +1,298 @@
+//! Uploads to a coordinator (decision 0056).
+//!
+//! The caller's thread reads and hashes, while other threads send. Small blobs travel in batches,
+//! which are committed one by one. A large blob travels alone, and continues at an offset.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{ErrorKind, Seek};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_proto::convert::{digest_bytes, digests};
+use dagmar_proto::v1;
+use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::tree::{BlobSink, changed_while_stored};
+use dagmar_storage::upload::{OnProgress, WriteBlobs, hash_file};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::blobs::{DIGESTS_PER_REQUEST, LOOKUP_TIMEOUT};
+use super::{RETRIES_MAX, malformed_error};
+use crate::Client;
+use crate::connection::Connection;
+
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Chunks buffered for the network.
+const CHUNKS_MAX: usize = 4;
+/// A batch ends at this size, and a larger blob is resumable.
+const BATCH_BYTES: u64 = 16 << 20;
+/// Each blob of a batch may hold a file descriptor.
+const BATCH_BLOBS_MAX: usize = 128;
+/// One sends while the coordinator commits the batch of the other.
+const SENDERS: usize = 2;
+/// Time limit of one stream. A broken connection is noticed much earlier.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// Attempts for one upload, in case `rm` deletes some of its blobs meanwhile.
+const ROUNDS_MAX: u32 = 3;
+
+impl Client {
+    pub(super) fn upload_in_rounds(
+        &self,
+        on_progress: OnProgress<'_>,
+        write: WriteBlobs<'_>,
+    ) -> Result<(), Error> {
+        for _ in 0..ROUNDS_MAX {
+            let (failure, has_recent_deletions) = Default::default();
+            let upload = Upload { client: self, on_progress, failure, has_recent_deletions };
+            let blobs = upload.run(write)?;
+            if !upload.has_recent_deletions.into_inner() || self.find_missing(&blobs)?.is_empty() {
+                break;
+            }
+        }
+        // The submission is refused if blobs are still missing.
+        Ok(())
+    }
+
+    fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let mut missing = Vec::new();
+        for blobs in blobs.chunks(DIGESTS_PER_REQUEST) {
+            let response = self.call_with_retries(RETRIES_MAX, || {
+                let mut service = BlobServiceClient::new(self.connection());
+                let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.to_vec()) };
+                let find = |_| async move { service.find_missing_blobs(request).await };
+                self.call_with_timeout(LOOKUP_TIMEOUT, find)
+            })?;
+            missing.extend(digests(&response.digests).map_err(malformed_error)?);
+        }
+        Ok(missing)
+    }
+}
+
+/// What the threads of an upload share.
+struct Upload<'a> {
+    client: &'a Client,
+    on_progress: OnProgress<'a>,
+    /// The first error of a sender.
+    failure: OnceLock<Error>,
+    has_recent_deletions: AtomicBool,
+}
+
+impl Upload<'_> {
+    /// Returns all blobs that `write` has relied on.
+    fn run(&self, write: WriteBlobs<'_>) -> Result<Vec<Digest>, Error> {
+        let (queue, batches) = crossbeam_channel::bounded::<Vec<Blob>>(0);
+        let blobs = std::thread::scope(|scope| {
+            for batches in vec![batches; SENDERS] {
+                scope.spawn(move || {
+                    for batch in batches.iter().filter(|_| self.failure.get().is_none()) {
+                        if let Err(error) = self.send(batch) {
+                            self.failure.get_or_init(|| error);
+                        }
+                    }
+                });
+            }
+            let (batch, queued, queried) = Default::default();
+            let mut sink = Batcher { upload: self, queue, batch, queued, queried };
+            write(&mut sink)?;
+            sink.flush()?;
+            Ok::<_, Error>(sink.queried.into_iter().chain(sink.queued).collect())
+        })?;
+        self.check().map(|()| blobs)
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    fn send(&self, batch: Vec<Blob>) -> Result<(), Error> {
+        let digests: Vec<Digest> = batch.iter().map(|blob| blob.digest).collect();
+        let missing = self.client.find_missing(&digests)?;
+        let (batch, present): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|blob| missing.contains(&blob.digest));
+        (self.on_progress)(present.iter().map(|blob| blob.size).sum());
+        let sent = self.client.call_with_retries(RETRIES_MAX, || match &batch[..] {
+            [] => Ok(()),
+            [blob] if blob.size > BATCH_BYTES => self.resume(blob),
+            blobs => self.put(blobs),
+        });
+        sent.map_err(|error| match error.code {
+            Code::Damaged => batch.iter().find_map(Blob::change).unwrap_or(error),
+            _ => error,
+        })
+    }
+
+    fn put(&self, blobs: &[Blob]) -> Result<(), Error> {
+        let chunks = blobs.iter().flat_map(|blob| self.parts(blob, 0)).map(|part| {
+            part.map(|v1::BlobPart { digest, data, is_last, .. }| v1::BlobChunk {
+                digest,
+                data,
+                is_last,
+            })
+        });
+        self.stream(chunks, async |mut service, chunks| service.put_blobs(chunks).await)
+    }
+
+    fn resume(&self, blob: &Blob) -> Result<(), Error> {
+        let mut service = BlobServiceClient::new(self.client.connection());
+        let request = v1::GetUploadOffsetRequest { digest: blob.digest.0.to_vec() };
+        let get = |_| async move { service.get_upload_offset(request).await };
+        let offset = self.client.call_with_timeout(LOOKUP_TIMEOUT, get)?.offset.min(blob.size);
+        (self.on_progress)(offset);
+        let send_from = |offset| {
+            let parts = self.parts(blob, offset);
+            self.stream(parts, async |mut service, parts| service.put_blob_parts(parts).await)
+        };
+        match send_from(offset) {
+            // The earlier part was corrupt, and has been discarded.
+            Err(error) if error.code == Code::Damaged && offset > 0 => send_from(0),
+            // Another upload has the partial blob.
+            Err(error) if error.code == Code::Busy => self.put(std::slice::from_ref(blob)),
+            sent => sent,
+        }
+    }
+
+    /// The parts of a blob from an offset; at least one.
+    fn parts(&self, blob: &Blob, from: u64) -> impl Iterator<Item = Result<v1::BlobPart, Error>> {
+        (from..blob.size.max(from + 1)).step_by(CHUNK_BYTES as usize).map(move |offset| {
+            let end = blob.size.min(offset + CHUNK_BYTES);
+            let (digest, data) = (blob.digest.0.to_vec(), blob.read(offset, end)?);
+            (self.on_progress)(end - offset);
+            Ok(v1::BlobPart { digest, offset, data, is_last: end == blob.size })
+        })
+    }
+
+    fn stream<M>(
+        &self,
+        messages: impl Iterator<Item = Result<M, Error>>,
+        call: impl AsyncFnOnce(
+            BlobServiceClient<Connection>,
+            ReceiverStream<M>,
+        ) -> Result<tonic::Response<v1::PutBlobsResponse>, tonic::Status>,
+    ) -> Result<(), Error> {
+        let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
+        let mut read_error = None;
+        let produce = async {
+            for message in messages.map_while(|it| it.map_err(|it| read_error = Some(it)).ok()) {
+                if sender.send(message).await.is_err() {
+                    break;
+                }
+            }
+            drop(sender);
+            std::future::pending().await
+        };
+        let call = call(BlobServiceClient::new(self.client.connection()), receiver.into());
+        let response = self.client.call_with_timeout(STREAM_TIMEOUT, |_| async {
+            tokio::select! {
+                response = call => response,
+                never = produce => never,
+            }
+        });
+        // A read error takes precedence, since it explains whatever the response is.
+        let response = read_error.map_or(response, Err)?;
+        self.has_recent_deletions.fetch_or(response.has_recent_deletions, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+struct Blob {
+    digest: Digest,
+    size: u64,
+    content: Content,
+}
+
+enum Content {
+    Bytes(Vec<u8>),
+    /// The file may have grown beyond the blob.
+    File(File, PathBuf),
+}
+
+impl Blob {
+    fn read(&self, start: u64, end: u64) -> Result<Vec<u8>, Error> {
+        let (file, path) = match &self.content {
+            Content::Bytes(bytes) => return Ok(bytes[start as usize..end as usize].to_vec()),
+            Content::File(file, path) => (file, path),
+        };
+        let mut bytes = vec![0; (end - start) as usize];
+        match file.read_exact_at(&mut bytes, start) {
+            Ok(()) => Ok(bytes),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                Err(changed_while_stored(path))
+            }
+            Err(error) => Err(Error::storage("read", path, &error)),
+        }
+    }
+
+    /// The error for a file that no longer has this content.
+    fn change(&self) -> Option<Error> {
+        let Content::File(file, path) = &self.content else { return None };
+        (&mut &*file).rewind().ok()?;
+        let (digest, _) = hash_file(file, path, |_| {}).ok()?;
+        (digest != self.digest).then(|| changed_while_stored(path))
+    }
+}
+
+/// Collects blobs, and hands them to the senders.
+struct Batcher<'a> {
+    upload: &'a Upload<'a>,
+    queue: crossbeam_channel::Sender<Vec<Blob>>,
+    batch: Vec<Blob>,
+    queued: HashSet<Digest>,
+    queried: Vec<Digest>,
+}
+
+impl Batcher<'_> {
+    fn push(&mut self, blob: Blob) -> Result<(), Error> {
+        if !self.queued.insert(blob.digest) {
+            (self.upload.on_progress)(blob.size);
+            return Ok(());
+        }
+        if blob.size > BATCH_BYTES {
+            self.flush()?;
+        }
+        self.batch.push(blob);
+        let bytes: u64 = self.batch.iter().map(|blob| blob.size).sum();
+        let is_full = bytes >= BATCH_BYTES || self.batch.len() == BATCH_BLOBS_MAX;
+        if is_full { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        if !self.batch.is_empty() {
+            // This fails only if the senders have panicked, which the end of their scope reports.
+            let _ = self.queue.send(std::mem::take(&mut self.batch));
+        }
+        self.upload.check()
+    }
+}
+
+impl BlobSink for Batcher<'_> {
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        self.queried.extend(blobs);
+        self.upload.client.find_missing(blobs)
+    }
+
+    fn put_bytes(&mut self, digest: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        self.push(Blob { digest, size: bytes.len() as u64, content: Content::Bytes(bytes) })
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        let (digest, size) = hash_file(&file, path, |_| (self.upload.on_progress)(0))?;
+        self.put_hashed(digest, size, file, path).map(|()| (digest, size))
+    }
+
+    /// The coordinator verifies the hash.
+    fn put_hashed(
+        &mut self,
+        digest: Digest,
+        size: u64,
+        file: File,
+        path: &Path,
+    ) -> Result<(), Error> {
+        self.push(Blob { digest, size, content: Content::File(file, path.to_owned()) })
+    }
+}

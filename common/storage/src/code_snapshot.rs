@@ -1,0 +1,211 @@
+//! Code snapshots: trees that are small enough for each step to get a copy.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use dagmar_common::data::{FileContent, FileLocation, display_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
+use dagmar_common::record::display;
+
+use crate::inputs::references::{TEXT_BYTES_MAX, decode_text};
+use crate::tree::{self, ContentReader, Existing, Tree, Unpacker};
+use crate::{BlobSource, hash, regular_file};
+
+/// The mtime of project files in a workspace (the year 2000), which shows that a step has not
+/// written them.
+const PROJECT_FILE_MTIME: u64 = 946_684_800;
+/// The same for the artifacts of earlier steps.
+const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
+/// In the error about a project that is too large.
+const LARGEST_FILES_SHOWN: usize = 3;
+
+/// Loads the listing of a snapshot, and enforces the limits of a project.
+pub fn load(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
+    let mut entries = Vec::new();
+    tree::for_each_entry(source, root, Path::new(""), &mut |entry| {
+        if entries.len() == PROJECT_FILES_MAX {
+            return Err(invalid(format!("it has more than {PROJECT_FILES_MAX} files")));
+        }
+        if entry.content().is_some_and(|it| matches!(it.location, FileLocation::Bucket(_))) {
+            return Err(invalid(format!("`{}` is in a bucket", display_path(&entry.path))));
+        }
+        entries.push(entry);
+        Ok(())
+    })?;
+    let snapshot = Tree::new(entries)?;
+    check_size(snapshot.files().map(|(path, content)| (path, content.size)))?;
+    Ok(snapshot)
+}
+
+/// Writes a project into a new directory.
+pub fn unpack(source: &dyn BlobSource, snapshot: &Tree, into: &Path) -> Result<(), Error> {
+    let modified = Some(time_at(PROJECT_FILE_MTIME));
+    Unpacker { modified, ..Unpacker::new(source, Existing::ReplaceAll) }.unpack(snapshot, into)
+}
+
+/// Whether `copy` is the unmodified project file `path`. The content is compared too, because a
+/// step can copy another file over it along with its mtime.
+pub fn is_unmodified_copy(snapshot: &Tree, path: &Path, copy: &Path) -> bool {
+    let Some(content) = snapshot.get(path).and_then(|entry| entry.content()) else { return false };
+    fs::metadata(copy).is_ok_and(|metadata| has_mtime(&metadata, PROJECT_FILE_MTIME))
+        && regular_file::open(copy).and_then(hash).is_ok_and(|found| found == content.hash)
+}
+
+/// Rejects a project that is too large to copy for each step, and lists its largest files.
+pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Error> {
+    let mut files: Vec<(&Path, u64)> = files.collect();
+    let bytes = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
+    if files.len() <= PROJECT_FILES_MAX && bytes <= PROJECT_BYTES_MAX {
+        return Ok(());
+    }
+    let describe = |files: usize, bytes| {
+        let files = display::format_count(files as u64, "file");
+        format!("{files} and {}", display::format_bytes(bytes))
+    };
+    let message = format!(
+        "the project is too large to upload to a cluster: {}",
+        describe(files.len(), bytes)
+    );
+    let limit = describe(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
+    let error = Error::new(Code::BadProject, message)
+        .with_detail(format!("each step gets a copy of the project, so the limit is {limit}"))
+        .with_help("add files that no step needs to .gitignore")
+        .with_help(
+            "outside a git repository, exclude a directory by adding a .gitignore that contains *",
+        )
+        .with_help("pass data as a parameter with `type: dir` or `type: file`");
+    files.sort_by_key(|(_, size)| Reverse(*size));
+    let largest = files.iter().take(LARGEST_FILES_SHOWN);
+    let largest =
+        largest.map(|(path, size)| format!("{}: {}", path.display(), display::format_bytes(*size)));
+    Err(largest.fold(error, Error::with_detail))
+}
+
+fn invalid(reason: String) -> Error {
+    Error::new(Code::BadProject, "invalid code snapshot").with_detail(reason)
+}
+
+/// The modification time that marks a file in a workspace as an artifact of an earlier step.
+pub fn artifact_mtime() -> SystemTime {
+    time_at(ARTIFACT_MTIME)
+}
+
+/// Whether a file was placed in the workspace for the step, and the step has not written it.
+pub fn is_unmodified_input(metadata: &fs::Metadata) -> bool {
+    has_mtime(metadata, ARTIFACT_MTIME) || has_mtime(metadata, PROJECT_FILE_MTIME)
+}
+
+fn has_mtime(metadata: &fs::Metadata, seconds: u64) -> bool {
+    metadata.modified().is_ok_and(|modified| modified == time_at(seconds))
+}
+
+fn time_at(seconds: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+/// Reads text files by their hash. Only the listing of a snapshot says in which pack a file is.
+pub struct SnapshotTexts<'a> {
+    source: &'a dyn BlobSource,
+    files: HashMap<Digest, FileContent>,
+}
+
+impl<'a> SnapshotTexts<'a> {
+    pub fn new(source: &'a dyn BlobSource, snapshot: &Tree) -> Self {
+        let files = snapshot.files().map(|(_, content)| (content.hash, content.clone()));
+        SnapshotTexts { source, files: files.collect() }
+    }
+
+    /// Skips the snapshots that are unavailable, as after an import without files.
+    pub fn load(source: &'a dyn BlobSource, roots: impl IntoIterator<Item = Digest>) -> Self {
+        let snapshots = roots.into_iter().filter_map(|root| load(source, root).ok());
+        let files = snapshots.flat_map(|snapshot| SnapshotTexts::new(source, &snapshot).files);
+        SnapshotTexts { source, files: files.collect() }
+    }
+
+    /// None for a file that is binary, large or not stored.
+    pub fn read(&self, hash: Digest) -> Option<String> {
+        decode_text(match self.files.get(&hash) {
+            Some(content) if content.size > TEXT_BYTES_MAX => return None,
+            Some(content) => ContentReader::new(self.source).read(content).ok()?,
+            // It may have been stored as an artifact.
+            None => regular_file::read(self.source.open_blob(hash).ok()?, TEXT_BYTES_MAX).ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::PermissionsExt;
+
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::BlobStore;
+    use crate::tree::{Entry, PackSize, TreeWriter};
+
+    #[test]
+    fn packed_files_are_unpacked_with_a_mark_and_read_by_their_hash() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
+        let mut sink = store.writer().unwrap();
+        let mut writer = TreeWriter::new(&mut sink, PackSize::CODE);
+        for (name, text, mode) in [("run.sh", "echo hello\n", 0o755), ("a.csv", "1,2\n", 0o644)] {
+            let path = dir.path().join(name);
+            fs::write(&path, text).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            writer.add_file(name.into(), File::open(path).unwrap()).unwrap();
+        }
+        let root = writer.finish(&mut |_| unreachable!()).unwrap().reference.root;
+        sink.commit().unwrap();
+
+        let (snapshot, project) = (load(&store, root).unwrap(), dir.path().join("project"));
+        unpack(&store, &snapshot, &project).unwrap();
+        let script = project.join("run.sh");
+        assert_ne!(fs::metadata(&script).unwrap().permissions().mode() & 0o100, 0);
+        assert!(is_unmodified_copy(&snapshot, Path::new("run.sh"), &script));
+        assert!(!is_unmodified_copy(&snapshot, Path::new("a.csv"), &script));
+        fs::write(&script, "changed").unwrap();
+        assert!(!is_unmodified_input(&fs::metadata(&script).unwrap()));
+
+        let table = Digest::of(b"1,2\n");
+        assert!(!store.contains(table));
+        assert_eq!(SnapshotTexts::load(&store, [root]).read(table).as_deref(), Some("1,2\n"));
+    }
+
+    #[test]
+    fn a_listing_beyond_the_limits_of_a_project_is_refused() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let load_files = |count: usize, size| {
+            let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
+            let content = FileContent { hash, size, is_executable: false, location };
+            let entries = (0..count).map(|n| Entry::file(n.to_string(), content.clone()));
+            let mut sink = store.writer().unwrap();
+            let stored = Tree::new(entries.collect()).unwrap().store_listing(&mut sink).unwrap();
+            sink.commit().unwrap();
+            load(&store, stored.reference.root).map(drop).map_err(|error| error.code)
+        };
+        assert_eq!(load_files(PROJECT_FILES_MAX, 1), Ok(()));
+        assert_eq!(load_files(PROJECT_FILES_MAX + 1, 1), Err(Code::BadProject));
+        assert_eq!(load_files(2, PROJECT_BYTES_MAX), Err(Code::BadProject));
+    }
+
+    #[test]
+    fn a_project_that_is_too_large_names_its_largest_files() {
+        let files = [("a", 7), ("b", PROJECT_BYTES_MAX), ("c", 9), ("d", 8)];
+        let check = |files: &[(&str, u64)]| {
+            check_size(files.iter().map(|(path, size)| (Path::new(*path), *size)))
+        };
+        let error = check(&files).unwrap_err();
+        let named: Vec<&str> = error.details[1..].iter().map(|line| &line[..1]).collect();
+        assert_eq!((error.code, named), (Code::BadProject, vec!["b", "c", "d"]));
+        assert_eq!(check(&files[1..2]), Ok(()));
+        assert!(check(&vec![("a", 0); PROJECT_FILES_MAX + 1]).is_err());
+    }
+}

@@ -1,0 +1,273 @@
+//! Remembers the hashes of a directory's files by their metadata, and the packs that hold them.
+//!
+//! The file is a sequence of envelopes, each after its length. New hashes are appended while an
+//! upload runs, and the file is rewritten at its end. It is only a cache: reading stops at the first
+//! damage, and a failed write costs time at the next submission.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bincode::{Decode, Encode};
+use dagmar_common::data::{FileContent, FileLocation, Pack};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::ids::Digest;
+
+use crate::files::{self, AtomicFile, Durability};
+use crate::tree::PACKED_FILE_BYTES_MAX;
+
+const VERSION: u16 = 1;
+const BLOCK_FILES_MAX: usize = 4_096;
+const BLOCK_BYTES_MAX: u32 = 1 << 20;
+/// File times are coarse, so a file this young can change again and keep its stamp.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// Memos that have not been written for this long are deleted.
+const RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// The metadata that changes with the content of a file. The default matches no file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct FileStamp {
+    inode: u64,
+    pub size: u64,
+    /// In nanoseconds.
+    modified: i64,
+    changed: i64,
+}
+
+impl FileStamp {
+    pub fn of(metadata: &Metadata) -> FileStamp {
+        let time =
+            |seconds: i64, nanos| seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
+        FileStamp {
+            inode: metadata.ino(),
+            size: metadata.len(),
+            modified: time(metadata.mtime(), metadata.mtime_nsec()),
+            changed: time(metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+
+    /// The stamp under which to remember content that is read after `now`.
+    pub fn if_settled(self, now: SystemTime) -> FileStamp {
+        let latest = u64::try_from(self.modified.max(self.changed)).unwrap_or_default();
+        let settled_at = SystemTime::UNIX_EPOCH + Duration::from_nanos(latest) + SETTLING_TIME;
+        if settled_at < now { self } else { FileStamp::default() }
+    }
+}
+
+#[derive(Default, Encode, Decode)]
+struct Block {
+    packs: Vec<Pack>,
+    files: Vec<Record>,
+}
+
+#[derive(Encode, Decode)]
+struct Record {
+    stamp: FileStamp,
+    hash: Digest,
+    /// The index of a pack, and the offset in it.
+    slot: Option<(u32, u32)>,
+}
+
+/// What an earlier submission has remembered.
+#[derive(Default)]
+pub struct KnownFiles {
+    packs: Vec<Arc<Pack>>,
+    /// Sorted by stamp.
+    files: Vec<Record>,
+}
+
+impl KnownFiles {
+    pub fn hash(&self, stamp: FileStamp) -> Option<Digest> {
+        let index = self.files.binary_search_by_key(&stamp, |record| record.stamp).ok()?;
+        (stamp != FileStamp::default()).then(|| self.files[index].hash)
+    }
+
+    /// The hashes and places of packed files, for `TreeWriter::reuse`.
+    pub fn packed(&self) -> impl Iterator<Item = FileContent> {
+        self.files.iter().filter_map(|Record { stamp, hash, slot }| {
+            let (pack, offset) = (*slot)?;
+            let pack = self.packs.get(pack as usize)?.clone();
+            let location = FileLocation::Packed { pack, offset };
+            Some(FileContent { hash: *hash, size: stamp.size, is_executable: false, location })
+        })
+    }
+
+    /// The sizes of all packs, and of the files that are not packed.
+    pub fn blob_sizes(&self) -> HashMap<Digest, u64> {
+        let whole = self.files.iter().filter(|record| record.slot.is_none());
+        let packs = self.packs.iter().map(|pack| (pack.blob, pack.size.into()));
+        whole.map(|record| (record.hash, record.stamp.size)).chain(packs).collect()
+    }
+}
+
+/// The memo of one file or directory. The default remembers nothing.
+#[derive(Debug, Default)]
+pub struct HashMemo {
+    path: Option<PathBuf>,
+}
+
+impl HashMemo {
+    /// The memo for the canonical path `source`, in a directory that holds only memos.
+    pub fn new(directory: &Path, source: &Path) -> HashMemo {
+        let name = Digest::of(source.as_os_str().as_bytes()).to_string();
+        HashMemo { path: files::create_private_dir(directory).ok().map(|()| directory.join(name)) }
+    }
+
+    pub fn load(&self) -> KnownFiles {
+        let mut known = KnownFiles::default();
+        let Some(Ok(file)) = self.path.as_ref().map(File::open) else { return known };
+        let mut reader = BufReader::new(file);
+        while let Some(Block { packs, files }) = Block::read(&mut reader) {
+            let first_pack = known.packs.len() as u32;
+            known.packs.extend(packs.into_iter().map(Arc::new));
+            known.files.extend(files.into_iter().map(|record| {
+                let slot = record.slot.map(|(pack, at)| (first_pack.saturating_add(pack), at));
+                Record { slot, ..record }
+            }));
+        }
+        known.files.sort_unstable_by_key(|record| record.stamp);
+        known
+    }
+
+    /// Remembers one hash at once, so that it survives an interruption.
+    pub fn append(&self, stamp: FileStamp, hash: Digest) {
+        let block = Block { packs: Vec::new(), files: vec![Record { stamp, hash, slot: None }] };
+        self.write_with(|path| {
+            block.write(&File::options().append(true).create(true).mode(0o600).open(path)?)
+        });
+    }
+
+    /// Replaces all that is remembered.
+    pub fn replace<'a>(&self, contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) {
+        self.write_with(|path| {
+            let (file, mut contents) = (AtomicFile::create_private(path)?, contents.peekable());
+            while contents.peek().is_some() {
+                Block::of(contents.by_ref().take(BLOCK_FILES_MAX)).write(file.as_file())?;
+            }
+            file.commit(Durability::None)?;
+            path.parent().map_or(Ok(()), remove_expired)
+        });
+    }
+
+    fn write_with(&self, write: impl FnOnce(&Path) -> io::Result<()>) {
+        if let Some(path) = &self.path
+            && let Err(error) = write(path)
+        {
+            tracing::debug!("cannot write {}: {error}", path.display());
+        }
+    }
+}
+
+fn remove_expired(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > RETENTION) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+impl Block {
+    fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
+        let (mut block, mut indices) = (Block::default(), HashMap::new());
+        for (stamp, FileContent { hash, size, location, .. }) in contents {
+            let place = match location {
+                FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
+                // It was alone in its pack.
+                FileLocation::Blob if *size <= PACKED_FILE_BYTES_MAX => {
+                    Some((Pack { blob: *hash, size: *size as u32 }, 0))
+                }
+                _ => None,
+            };
+            let slot = place.map(|(pack, offset)| {
+                let index = indices.entry(pack).or_insert_with(|| {
+                    block.packs.push(pack);
+                    block.packs.len() as u32 - 1
+                });
+                (*index, offset)
+            });
+            block.files.push(Record { stamp, hash: *hash, slot });
+        }
+        block
+    }
+
+    fn read(reader: &mut impl Read) -> Option<Block> {
+        let mut length = [0; 4];
+        reader.read_exact(&mut length).ok()?;
+        let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
+        reader.read_exact(&mut bytes).ok()?;
+        encoding::decode(envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?.1).ok()
+    }
+
+    /// In one write, so that the blocks of two processes do not interleave.
+    fn write(&self, mut file: &File) -> io::Result<()> {
+        let mut body = Vec::new();
+        encoding::encode_into(self, &mut body);
+        let sealed = envelope::seal(EnvelopeKind::HashMemo, VERSION, &body);
+        file.write_all(&[&(sealed.len() as u32).to_le_bytes(), &sealed[..]].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn stamp(inode: u64) -> FileStamp {
+        FileStamp { inode, size: 1, modified: 5_000_000_000, changed: 7_000_000_000 }
+    }
+
+    fn packed(number: u32) -> FileContent {
+        let pack = Arc::new(Pack { blob: Digest::of(&(number / 100).to_le_bytes()), size: 100 });
+        let location = FileLocation::Packed { pack, offset: number % 100 };
+        let hash = Digest::of(&number.to_be_bytes());
+        FileContent { hash, size: 1, is_executable: false, location }
+    }
+
+    #[test]
+    fn hashes_and_packs_are_remembered_across_blocks() {
+        let dir = TempDir::new().unwrap();
+        let memo = HashMemo::new(dir.path(), Path::new("/data"));
+        let contents: Vec<FileContent> = (0..BLOCK_FILES_MAX as u32 + 500).map(packed).collect();
+        memo.replace((1..).map(stamp).zip(&contents));
+        memo.append(stamp(0), Digest::of(b"large"));
+        let known = memo.load();
+        assert_eq!(known.packed().collect::<Vec<_>>(), contents);
+        assert_eq!(known.hash(stamp(0)), Some(Digest::of(b"large")));
+        assert_eq!(known.hash(stamp(3)), Some(contents[2].hash));
+        assert_eq!(known.hash(FileStamp { changed: 8, ..stamp(3) }), None);
+    }
+
+    #[test]
+    fn a_file_that_has_just_changed_is_not_remembered() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        assert_eq!(stamp(1).if_settled(at(10)), stamp(1));
+        let dir = TempDir::new().unwrap();
+        let (memo, young) = (HashMemo::new(dir.path(), dir.path()), stamp(1).if_settled(at(8)));
+        memo.append(young, Digest::of(b"x"));
+        assert_eq!([young, stamp(1)].map(|stamp| memo.load().hash(stamp)), [None, None]);
+    }
+
+    #[test]
+    fn a_flipped_byte_never_changes_a_hash() {
+        let dir = TempDir::new().unwrap();
+        let (memo, hash) = (HashMemo::new(dir.path(), dir.path()), Digest::of(b"x"));
+        memo.append(stamp(1), hash);
+        let path = memo.path.as_ref().unwrap();
+        let intact = fs::read(path).unwrap();
+        for index in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[index] ^= 0x80;
+            fs::write(path, bytes).unwrap();
+            assert_eq!(memo.load().hash(stamp(1)), None, "byte {index}");
+        }
+    }
+}

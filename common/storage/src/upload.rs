@@ -1,0 +1,152 @@
+//! Uploads: a client's blobs on their way into a store (decision 0056).
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+
+use crate::tree::BlobSink;
+use crate::{BlobStore, BlobWriter, hash};
+
+/// The work that an interruption can lose, and that one round of fsyncs covers.
+const BATCH_BYTES: u64 = 64 << 20;
+
+/// Receives the number of bytes that have just been stored, or found to be stored already. During
+/// other long work it receives 0.
+pub type OnProgress<'a> = &'a (dyn Fn(u64) + Sync);
+
+/// Writes the blobs of an upload.
+pub type WriteBlobs<'a> = &'a mut dyn FnMut(&mut dyn BlobSink) -> Result<(), Error>;
+
+/// Stores blobs durably in a local store, in batches.
+pub fn into_store(
+    store: &BlobStore,
+    on_progress: OnProgress<'_>,
+    write: WriteBlobs<'_>,
+) -> Result<(), Error> {
+    let mut sink = StoreSink { store, on_progress, batch: store.writer()?, batch_bytes: 0 };
+    write(&mut sink)?;
+    sink.commit()
+}
+
+/// Writes the blobs of a store that the sink does not have.
+pub fn copy_blobs(
+    from: &BlobStore,
+    blobs: &[Digest],
+    sink: &mut dyn BlobSink,
+) -> Result<(), Error> {
+    sink.missing(blobs)?.into_iter().try_for_each(|blob| {
+        let (file, path) = (from.read(blob)?, from.path(blob));
+        let metadata = file.metadata().map_err(|error| Error::storage("read", &path, &error))?;
+        sink.put_hashed(blob, metadata.len(), file, &path)
+    })
+}
+
+/// Hashes a file up to its current length, which it returns too. A log may grow meanwhile.
+pub fn hash_file(
+    file: &File,
+    path: &Path,
+    on_read: impl FnMut(u64),
+) -> Result<(Digest, u64), Error> {
+    let to_error = |error| Error::storage("read", path, &error);
+    let length = file.metadata().map_err(to_error)?.len();
+    let mut reader = MeteredReader { inner: file.take(length), on_read };
+    let blob = hash(&mut reader).map_err(to_error)?;
+    Ok((blob, length - reader.inner.limit()))
+}
+
+struct MeteredReader<R, F> {
+    inner: R,
+    on_read: F,
+}
+
+impl<R: Read, F: FnMut(u64)> Read for MeteredReader<R, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.inner.read(buffer).inspect(|count| (self.on_read)(*count as u64))
+    }
+}
+
+struct StoreSink<'a> {
+    store: &'a BlobStore,
+    on_progress: OnProgress<'a>,
+    batch: BlobWriter<'a>,
+    batch_bytes: u64,
+}
+
+impl StoreSink<'_> {
+    fn add_to_batch(&mut self, bytes: u64) -> Result<(), Error> {
+        self.batch_bytes += bytes;
+        if self.batch_bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        self.batch_bytes = 0;
+        std::mem::replace(&mut self.batch, self.store.writer()?).commit_durably()
+    }
+
+    fn commit(self) -> Result<(), Error> {
+        if self.batch.blobs().next().is_some() { self.batch.commit_durably() } else { Ok(()) }
+    }
+}
+
+impl BlobSink for StoreSink<'_> {
+    /// Reads nothing. A reader that finds a corrupt blob removes it, so the next upload repairs it.
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        Ok(blobs.iter().copied().filter(|blob| !self.store.renew(*blob)).collect())
+    }
+
+    fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        let size = bytes.len() as u64;
+        self.batch.put_bytes(blob, bytes)?;
+        (self.on_progress)(size);
+        self.add_to_batch(size)
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        let reader = MeteredReader { inner: file, on_read: self.on_progress };
+        let (blob, size) = self.batch.add_open_file(reader, path)?;
+        self.add_to_batch(size).map(|()| (blob, size))
+    }
+}
+
+/// A sink that stores nothing and lacks nothing, to compute the references of a dry run.
+pub struct HashOnly<'a>(pub OnProgress<'a>);
+
+impl BlobSink for HashOnly<'_> {
+    fn missing(&mut self, _blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        Ok(Vec::new())
+    }
+
+    fn put_bytes(&mut self, _blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        (self.0)(bytes.len() as u64);
+        Ok(())
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        hash_file(&file, path, self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::error::Code;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_upload_keeps_its_complete_batches() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let (batch, rest) = (vec![1; BATCH_BYTES as usize], vec![2]);
+        let blobs = [Digest::of(&batch), Digest::of(&rest)];
+        let uploaded = into_store(&store, &|_| {}, &mut |sink| {
+            sink.put_bytes(blobs[0], batch.clone())?;
+            sink.put_bytes(blobs[1], rest.clone())?;
+            Err(Error::new(Code::Interrupted, "stopped"))
+        });
+        assert_eq!(uploaded.unwrap_err().code, Code::Interrupted);
+        assert_eq!(store.list().unwrap(), blobs[..1]);
+    }
+}

@@ -1,0 +1,307 @@
+//! Files and directories on the submitter's machine.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use dagmar_common::data::{DataRef, FileContent, FileLocation, TreeRef, display_path};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{Parameter, ParameterKind};
+use dagmar_common::ids::Digest;
+use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
+use dagmar_storage::hash_memo::{FileStamp, HashMemo};
+use dagmar_storage::regular_file;
+use dagmar_storage::tree::{
+    self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, TreeWriter,
+    Unsupported, Walk,
+};
+
+use super::meter::Meter;
+use crate::{ProjectDir, STATE_DIR};
+
+pub(super) struct LocalInput {
+    /// Canonical.
+    path: PathBuf,
+    /// None for a file.
+    listing: Option<Listing>,
+    memo: HashMemo,
+}
+
+#[derive(Default)]
+struct Listing {
+    /// In the order of a tree.
+    files: Vec<ListedFile>,
+    /// Links and empty directories.
+    others: Vec<Entry>,
+}
+
+struct ListedFile {
+    path: Box<Path>,
+    stamp: FileStamp,
+    is_executable: bool,
+}
+
+impl LocalInput {
+    /// Finds what is wrong with a path, without reading any file.
+    pub fn list(project: &ProjectDir, parameter: &Parameter, given: &str) -> Result<Self, Error> {
+        let (location, given) = (project.root().join(given), sanitize(given));
+        let path = location.canonicalize().map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Error::new(Code::NotFound, format!("`{given}` does not exist"))
+                .with_detail(format!("relative paths start at {}", display_path(project.root())))
+                .with_help(format!("-p {}=PATH", sanitize(&parameter.name))),
+            _ => Error::storage("read", &location, &error),
+        })?;
+        let metadata = fs::metadata(&path).map_err(read_error(&path))?;
+        let wrong_type = |found: &str, expected: &str, kind: &str| {
+            Error::new(Code::Usage, format!("`{given}` is a {found}, not a {expected}")).with_help(
+                format!("pass a {expected}, or declare the parameter with `type: {kind}`"),
+            )
+        };
+        let listing = match parameter.kind {
+            _ if !metadata.is_dir() && !metadata.is_file() => {
+                return Err(Unsupported::Special.error(Path::new(&given)));
+            }
+            ParameterKind::Dir if metadata.is_dir() => Some(Listing::of(&path, project)?),
+            ParameterKind::Dir => return Err(wrong_type("file", "directory", "file")),
+            _ if metadata.is_dir() => return Err(wrong_type("directory", "file", "dir")),
+            _ => None,
+        };
+        let memo = memo_dir().map(|dir| HashMemo::new(&dir, &path)).unwrap_or_default();
+        Ok(LocalInput { path, listing, memo })
+    }
+
+    pub fn store(
+        mut self,
+        name: PathBuf,
+        sink: &mut dyn BlobSink,
+        meter: &Meter<'_>,
+    ) -> Result<DataRef, Error> {
+        Ok(match self.listing.take() {
+            Some(listing) => DataRef::Dir { name, tree: self.store_dir(listing, sink, meter)? },
+            None => DataRef::File { name, content: self.store_file(sink, meter)? },
+        })
+    }
+
+    fn store_file(&self, sink: &mut dyn BlobSink, meter: &Meter<'_>) -> Result<FileContent, Error> {
+        let (file, metadata, stamp) = open(&self.path).map_err(read_error(&self.path))?;
+        let size = metadata.len();
+        meter.add_work(size);
+        let (hash, size) = match self.memo.load().hash(stamp) {
+            Some(hash) if sink.missing(&[hash])?.is_empty() => (hash, size),
+            Some(hash) => sink.put_hashed(hash, size, file, &self.path).map(|()| (hash, size))?,
+            None => sink.put_file(file, &self.path)?,
+        };
+        let is_executable = is_executable(&metadata);
+        let content = FileContent { hash, size, is_executable, location: FileLocation::Blob };
+        self.memo.replace([(stamp, &content)].into_iter());
+        Ok(content)
+    }
+
+    fn store_dir(
+        &self,
+        Listing { files, others }: Listing,
+        sink: &mut dyn BlobSink,
+        meter: &Meter<'_>,
+    ) -> Result<TreeRef, Error> {
+        let known = self.memo.load();
+        let unknown = files.iter().filter(|file| known.hash(file.stamp).is_none());
+        meter.add_work(unknown.map(|file| file.stamp.size).sum());
+        let mut sink = MeteredSink { inner: sink, meter, sizes: known.blob_sizes() };
+        let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
+        known.packed().for_each(|content| writer.reuse(&content));
+        let mut stamps = Vec::with_capacity(files.len());
+        for ListedFile { path, stamp, is_executable } in files {
+            if let Some(hash) = known.hash(stamp) {
+                writer.add_hashed(path.into(), hash, stamp.size, is_executable)?;
+                stamps.push(stamp);
+                continue;
+            }
+            let location = self.path.join(&path);
+            let (file, _, stamp) = open(&location).map_err(read_error(&location))?;
+            let hash = writer.add_file(path.into(), file)?;
+            // After an interruption, small files are read again, and so form the same packs.
+            if stamp.size > PACKED_FILE_BYTES_MAX {
+                self.memo.append(stamp, hash);
+            }
+            stamps.push(stamp);
+        }
+        drop(known);
+        others.into_iter().try_for_each(|entry| writer.add_entry(entry))?;
+        let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
+        // The packs may never arrive, but the next writer asks for each one before it reuses it.
+        self.memo.replace(stamps.into_iter().zip(stored.tree.files().map(|(_, content)| content)));
+        Ok(stored.reference)
+    }
+}
+
+impl Listing {
+    fn of(root: &Path, project: &ProjectDir) -> Result<Listing, Error> {
+        let mut walk = Walk::new(root);
+        walk.excluded = &[STATE_DIR, ".git"];
+        walk.may_follow = Box::new(|_| true);
+        // `DAGMAR_DIR` may have given it another name.
+        let state = project.state().canonicalize().ok();
+        let state = state.as_ref().and_then(|state| state.strip_prefix(root).ok());
+        let (mut listing, mut name_bytes) = (Listing::default(), 0);
+        for found in walk {
+            let (path, found) = found?;
+            if state.is_some_and(|state| path.starts_with(state)) {
+                continue;
+            }
+            name_bytes += path.as_os_str().len();
+            let count = listing.files.len() + listing.others.len();
+            if count == TREE_ENTRIES_MAX || name_bytes > TREE_NAMES_BYTES_MAX {
+                return Err(tree::too_large().at(display_path(root)));
+            }
+            listing.add(&root.join(&path), path.into(), found)?;
+        }
+        // Stamps are matched with the files of the stored tree by their position.
+        listing.files.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        Ok(listing)
+    }
+
+    fn add(&mut self, location: &Path, path: Box<Path>, found: Found) -> Result<(), Error> {
+        let metadata = || {
+            fs::metadata(location).map_err(|error| match error.kind() {
+                ErrorKind::NotFound if location.is_symlink() => {
+                    Unsupported::Dangling.error(location)
+                }
+                _ => Error::storage("read", location, &error),
+            })
+        };
+        match found {
+            Found::File => {
+                let metadata = metadata()?;
+                let (stamp, is_executable) = (FileStamp::of(&metadata), is_executable(&metadata));
+                self.files.push(ListedFile { path, stamp, is_executable });
+            }
+            Found::Link(target) => {
+                metadata()?;
+                self.others.push(Entry { path, kind: EntryKind::Link(target.into()) });
+            }
+            Found::EmptyDir => self.others.push(Entry { path, kind: EntryKind::EmptyDir }),
+            Found::Unsupported(reason) => return Err(reason.error(location)),
+        }
+        Ok(())
+    }
+}
+
+/// Adds remembered blobs to the work if the destination turns out to lack them.
+struct MeteredSink<'a> {
+    inner: &'a mut dyn BlobSink,
+    meter: &'a Meter<'a>,
+    sizes: HashMap<Digest, u64>,
+}
+
+impl BlobSink for MeteredSink<'_> {
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let missing = self.inner.missing(blobs)?;
+        self.meter.add_work(missing.iter().filter_map(|blob| self.sizes.get(blob)).sum());
+        Ok(missing)
+    }
+
+    fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        self.inner.put_bytes(blob, bytes)
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        self.inner.put_file(file, path)
+    }
+
+    fn put_hashed(
+        &mut self,
+        blob: Digest,
+        size: u64,
+        file: File,
+        path: &Path,
+    ) -> Result<(), Error> {
+        self.inner.put_hashed(blob, size, file, path)
+    }
+}
+
+/// Opens a file, with the stamp under which its content may be remembered.
+fn open(path: &Path) -> io::Result<(File, Metadata, FileStamp)> {
+    let (now, file) = (SystemTime::now(), regular_file::open(path)?);
+    let metadata = file.metadata()?;
+    let stamp = FileStamp::of(&metadata).if_settled(now);
+    Ok((file, metadata, stamp))
+}
+
+fn is_executable(metadata: &Metadata) -> bool {
+    metadata.mode() & 0o100 != 0
+}
+
+fn read_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::storage("read", path, &error)
+}
+
+/// In the user's cache, because several projects and clusters may read the same data.
+fn memo_dir() -> Option<PathBuf> {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+    Some(cache.join("dagmar").join("hashes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use dagmar_api::Notices;
+    use dagmar_storage::BlobStore;
+    use dagmar_storage::tree::Tree;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::data_parameters::DataMode;
+
+    fn list(root: &Path) -> Result<Listing, Error> {
+        Listing::of(root, &ProjectDir::new(root, None))
+    }
+
+    #[test]
+    fn links_that_leave_are_followed_and_broken_ones_are_errors() {
+        let dir = TempDir::new().unwrap();
+        let root = dir.path().join("model");
+        fs::create_dir_all(root.join(".git")).unwrap();
+        fs::write(dir.path().join("3fa9"), "weights").unwrap();
+        symlink("../3fa9", root.join("weights.bin")).unwrap();
+        symlink("weights.bin", root.join("latest")).unwrap();
+        let Listing { files, others } = list(&root).unwrap();
+        assert_eq!((&*files[0].path, files[0].stamp.size), (Path::new("weights.bin"), 7));
+        assert_eq!((files.len(), others.len()), (1, 1));
+        for target in ["gone", "../gone", "..", "broken"] {
+            symlink(target, root.join("broken")).unwrap();
+            assert!(list(&root).is_err(), "{target}");
+            fs::remove_file(root.join("broken")).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_remembered_file_is_not_read_unless_the_store_lacks_it() {
+        let dir = TempDir::new().unwrap();
+        let (root, memos) = (dir.path().join("raw"), dir.path().join("memos"));
+        fs::create_dir(&root).unwrap();
+        let size = PACKED_FILE_BYTES_MAX as usize + 1;
+        fs::write(root.join("large"), vec![1; size]).unwrap();
+        // A hash that reading the file would not give.
+        let (other, memo) = (vec![2; size], HashMemo::new(&memos, &root));
+        memo.append(list(&root).unwrap().files[0].stamp, Digest::of(&other));
+
+        let (store, notices) =
+            (BlobStore::open(&dir.path().join("s")).unwrap(), Notices::default());
+        let input = LocalInput { path: root.clone(), listing: None, memo };
+        let meter = Meter::new(&notices, "data", DataMode::Upload);
+        let store_dir = |sink: &mut dyn BlobSink| input.store_dir(list(&root)?, sink, &meter);
+        assert_eq!(store_dir(&mut store.writer().unwrap()).unwrap_err().code, Code::BadProject);
+
+        let mut sink = store.writer().unwrap();
+        sink.put_bytes(Digest::of(&other), other.clone()).unwrap();
+        let reference = store_dir(&mut sink).unwrap();
+        sink.commit().unwrap();
+        let tree = Tree::load(&store, &reference).unwrap();
+        assert_eq!(tree.files().next().unwrap().1.hash, Digest::of(&other));
+    }
+}

@@ -1,0 +1,50 @@
+//! Reports the progress of one input.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_api::{DataProgress, Notices};
+
+use super::DataMode;
+
+/// Also the delay before the first report, so that quick work has none.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Meter<'a> {
+    notices: &'a Notices,
+    state: Mutex<(DataProgress, Instant)>,
+}
+
+impl<'a> Meter<'a> {
+    pub fn new(notices: &'a Notices, parameter: &str, mode: DataMode) -> Self {
+        let (parameter, is_dry_run) = (parameter.to_owned(), mode == DataMode::DryRun);
+        let progress = DataProgress { parameter, is_dry_run, ..DataProgress::default() };
+        Meter { notices, state: Mutex::new((progress, Instant::now())) }
+    }
+
+    /// Adds to the work that has to be done.
+    pub fn add_work(&self, bytes: u64) {
+        self.update(|progress| progress.total_bytes += bytes);
+    }
+
+    /// Listings and repeated requests are not in the total, so they can make it be reached early.
+    pub fn advance(&self, bytes: u64) {
+        self.update(|it| it.done_bytes = it.total_bytes.min(it.done_bytes + bytes));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut DataProgress)) {
+        let (progress, reported_at) =
+            &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        change(progress);
+        if progress.has_ended || reported_at.elapsed() >= REPORT_INTERVAL {
+            *reported_at = Instant::now();
+            self.notices.progress(progress);
+        }
+    }
+}
+
+impl Drop for Meter<'_> {
+    fn drop(&mut self) {
+        self.update(|progress| progress.has_ended = true);
+    }
+}

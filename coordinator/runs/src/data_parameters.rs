@@ -1,0 +1,75 @@
+//! Admits a submission only if its `file` and `dir` parameters refer to stored data.
+//!
+//! Only a client reads paths and lists buckets. A service would do so with its own rights.
+
+use std::collections::HashSet;
+
+use dagmar_common::data::DataRef;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{self, Parameter};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::Submission;
+use dagmar_storage::references::BlobUse;
+use dagmar_storage::{BlobSource, tree};
+
+/// Returns those of the blobs that the store lacks, and protects the others from garbage collection
+/// as if they had just been uploaded.
+pub type FindMissing<'a> = &'a dyn Fn(&[Digest]) -> Result<Vec<Digest>, Error>;
+
+pub fn check(
+    submission: &Submission,
+    source: &dyn BlobSource,
+    find_missing: FindMissing<'_>,
+) -> Result<(), Error> {
+    // `apply` rejects a malformed graph with a better message.
+    let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
+    for Parameter { name, kind, .. } in declared.iter().filter(|it| it.kind.is_data()) {
+        let mut values = submission.parameters.iter().filter(|(other, _)| **other == **name);
+        let value = values.next().filter(|(_, it)| kind.accepts(it) && values.next().is_none());
+        let (name, kind) = (sanitize(name), kind.as_str());
+        let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
+        let Some(reference) = value.and_then(|(_, value)| DataRef::from_value(value)) else {
+            let message = format!("parameter {name} must refer to a stored {kind}");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("a coordinator does not read paths or list buckets for a submitter")
+                .with_help(upload)
+                .with_help("through the API, pass the value that an earlier run has recorded"));
+        };
+        let is_stored = match is_stored(&reference, source, find_missing) {
+            Err(error) if error.code == Code::NotFound => false,
+            stored => stored.map_err(|error| error.with_detail(format!("in parameter {name}")))?,
+        };
+        if !is_stored {
+            let message = format!("the data of parameter {name} is not in the catalog");
+            return Err(Error::new(Code::FilesMissing, message)
+                .with_detail("it was never uploaded here, or has been deleted since")
+                .with_help(upload));
+        }
+    }
+    Ok(())
+}
+
+fn is_stored(
+    reference: &DataRef,
+    source: &dyn BlobSource,
+    find_missing: FindMissing<'_>,
+) -> Result<bool, Error> {
+    if matches!(reference, DataRef::File { content, .. } if !content.is_available()) {
+        return Ok(false);
+    }
+    let missing_among = |select: &dyn Fn(BlobUse) -> Option<Digest>| {
+        let mut blobs = HashSet::new();
+        let mut visit = |used| blobs.extend(select(used));
+        match reference {
+            DataRef::File { content, .. } => BlobUse::of(content).into_iter().for_each(visit),
+            DataRef::Dir { tree, .. } => tree::visit_blobs(source, tree.root, &mut visit)?,
+            DataRef::Object { blob, .. } => visit(BlobUse::Whole(*blob)),
+        }
+        find_missing(&Vec::from_iter(blobs))
+    };
+    let missing: HashSet<Digest> = missing_among(&|used| Some(used.blob()))?.into_iter().collect();
+    // The files of a missing pack may exist on their own.
+    let fallback =
+        |used: BlobUse| used.candidates().last().filter(|_| missing.contains(&used.blob()));
+    Ok(missing.is_empty() || missing_among(&fallback)?.is_empty())
+}
