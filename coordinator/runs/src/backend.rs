@@ -3,7 +3,7 @@
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
