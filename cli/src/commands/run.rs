@@ -112,6 +112,9 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     }
     let terminal = debug.then(terminal).transpose()?;
     if step.is_some() || debug {
+        if !arguments.dry_run {
+            builder.upload_data(&mut pipeline)?;
+        }
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
     // A single step declares no parameters, and only its output is of interest.

@@ -87,11 +87,11 @@ impl<'a> SubmissionBuilder<'a> {
     /// only hashed.
     pub fn build_dry_run(
         &self,
-        pipeline: CompiledPipeline,
+        mut pipeline: CompiledPipeline,
         reuses_run: bool,
     ) -> Result<Submission, Error> {
+        self.resolve_data(&mut pipeline, DataMode::DryRun)?;
         let mut submission = self.without_code(pipeline)?;
-        self.resolve_data(&mut submission, DataMode::DryRun)?;
         let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
         if !self.runs_in_place() && (reuses_run || has_cache) {
             match self.add_snapshot(&mut submission) {
@@ -128,10 +128,10 @@ impl<'a> SubmissionBuilder<'a> {
     }
 
     /// A submission whose steps run in the working tree, or in a snapshot of it.
-    pub(crate) fn with_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
+    pub(crate) fn with_code(&self, mut pipeline: CompiledPipeline) -> Result<Submission, Error> {
         let may_share_files = pipeline.has_nested_artifacts;
+        self.resolve_data(&mut pipeline, DataMode::Upload)?;
         let mut submission = self.without_code(pipeline)?;
-        self.resolve_data(&mut submission, DataMode::Upload)?;
         if !self.runs_in_place() {
             self.add_snapshot(&mut submission)?;
         } else if may_share_files {

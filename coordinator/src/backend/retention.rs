@@ -1,7 +1,6 @@
 //! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
 
 use dagmar_storage::BlobSource;
-use dagmar_storage::references::{BlobUse, References};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
@@ -86,10 +85,7 @@ impl Retention for ClusterBackend {
         for snapshot in cron::code_snapshots(&self.live.handle)? {
             blobs::visit_snapshot(snapshot, &|blob| self.read_blob(blob), visit)?;
         }
-        let mut visit_use = |used: BlobUse| used.candidates().for_each(&mut *visit);
-        let mut references = References::new(self, &mut visit_use);
-        let values = cron::parameter_values(&self.live.handle)?;
-        values.iter().try_for_each(|value| references.value("", value))
+        Ok(())
     }
 
     fn has_shared_store(&self) -> bool {

@@ -19,7 +19,6 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::record::display::format_count;
 use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
 use dagmar_compiler::{format_fire_time, next_fire_time};
 use dagmar_coordinator_core::State;
 use dagmar_daemon::clock;
@@ -106,15 +105,6 @@ pub fn code_snapshots(driver: &DriverHandle) -> Result<Vec<Digest>, Error> {
         RunContext::from_bytes(&context).ok()?.code_snapshot
     };
     Ok(list_schedules(driver)?.into_iter().filter_map(snapshot).collect())
-}
-
-/// The values of the parameters of all schedules, which may refer to data.
-pub fn parameter_values(driver: &DriverHandle) -> Result<Vec<Value>, Error> {
-    let parameters = |(_, encoded): StoredSchedule| {
-        Some(submission(v1::Schedule::decode(&*encoded).ok()?.submission?).ok()?.parameters)
-    };
-    let parameters = list_schedules(driver)?.into_iter().filter_map(parameters).flatten();
-    Ok(parameters.map(|(_, value)| value).collect())
 }
 
 /// The id of the run that is due at this time.

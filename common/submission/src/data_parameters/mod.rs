@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::data::{DataRef, FileContent, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, Parameter, ParameterKind};
-use dagmar_common::record::Submission;
+use dagmar_compiler::CompiledPipeline;
 use dagmar_storage::bucket;
 use dagmar_storage::tree::{BlobSink, Tree};
 use dagmar_storage::upload::HashOnly;
@@ -36,21 +36,27 @@ enum Input {
 }
 
 impl SubmissionBuilder<'_> {
+    /// Uploads the data ahead of [`Self::build`], so that [`Self::select_step`] can find the item of
+    /// a map over a directory.
+    pub fn upload_data(&self, pipeline: &mut CompiledPipeline) -> Result<(), Error> {
+        self.resolve_data(pipeline, DataMode::Upload)
+    }
+
     /// Replaces paths and URLs by references. Values that are references already stay.
     pub(crate) fn resolve_data(
         &self,
-        submission: &mut Submission,
+        pipeline: &mut CompiledPipeline,
         mode: DataMode,
     ) -> Result<(), Error> {
-        let declared = graph::decode_parameters(&submission.graph)
+        let declared = graph::decode_parameters(&pipeline.graph)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         // All inputs are listed first, so that no upload precedes an error about a path.
         let mut inputs = Vec::new();
-        for (name, value) in &mut submission.parameters {
+        for (name, value) in &mut pipeline.parameters {
             let parameter = declared.iter().find(|it| it.kind.is_data() && it.name == **name);
             let (Some(parameter), Some(location)) = (parameter, value.as_text()) else { continue };
             let input = self.list(parameter, &location).map_err(in_parameter(name))?;
-            let paths = &mut submission.context.data_paths;
+            let paths = &mut pipeline.context.data_paths;
             match data_path(self.project, &location) {
                 Some(path) => paths.insert(parameter.name.clone(), path),
                 None => paths.remove(&parameter.name),
