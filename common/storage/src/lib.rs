@@ -6,10 +6,11 @@
 mod blob_source;
 mod blob_store;
 pub mod bucket;
-mod code_manifest;
 pub mod disk_space;
+pub mod code_snapshot;
 pub mod files;
 mod gitignore;
+pub mod hash_memo;
 mod inputs;
 mod item_catalog;
 pub mod log_segments;
@@ -20,12 +21,11 @@ mod result_cache;
 mod shared_store;
 mod store_errors;
 pub mod tree;
+pub mod upload;
 
 pub use blob_source::{BlobSource, Download, NoBlobs};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
-pub use code_manifest::{
-    CodeManifest, ManifestContent, ManifestEntry, artifact_mtime, check_size, is_unmodified_input,
-};
+pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{
     InputChange, InputComparison, MODIFIED_DURING_RUN, depends_on, python_interpreter,

@@ -3,11 +3,10 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration};
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
@@ -17,10 +16,10 @@ use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_common::output::OutputKind;
-use dagmar_storage::bucket::BucketReader;
-use dagmar_storage::disk_space::Footprint;
-use dagmar_storage::tree::{Existing, Unpacker, stays_inside};
-use dagmar_storage::{BlobSource, BlobStore, CodeManifest, Download, artifact_mtime};
+use dagmar_storage::bucket::{BucketReader};
+use dagmar_storage::disk_space::{Footprint};
+use dagmar_storage::tree::{Existing, Unpacker, stays_inside, ContentReader, Tree};
+use dagmar_storage::{BlobSource, BlobStore, Download, artifact_mtime, code_snapshot};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
@@ -51,7 +50,7 @@ const RESEND_DELAY: Duration = Duration::from_secs(1);
 
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
-type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
+type Project = Arc<Mutex<Option<Arc<Tree>>>>;
 
 /// The trial of a workspace, or of a checkpoint directory.
 pub fn trial_of(path: &Path) -> Option<Fence> {
@@ -325,7 +324,7 @@ impl Workspaces {
         let step = PutSource {
             directory: &ended.directory,
             has_succeeded,
-            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
+            project: copy.map(|copy| (&*copy.path, &*copy.snapshot)),
             disposable: ended.workspace.as_ref().map(Workspace::path),
             preserved: Some(&preserved),
             inputs: &input_paths,
@@ -437,8 +436,8 @@ impl Workspaces {
         lock(&self.projects).remove(&code);
     }
 
-    /// A project, and the time at which all of its files were checked.
-    pub(super) fn project(&self, code: Digest) -> Result<(Arc<CodeManifest>, SystemTime), Error> {
+    /// The listing of a project, whose files are fetched with it.
+    pub(super) fn project(&self, code: Digest) -> Result<Arc<Tree>, Error> {
         let project = {
             let mut projects = lock(&self.projects);
             if projects.len() >= VERIFIED_PROJECTS_MAX && !projects.contains_key(&code) {
@@ -450,14 +449,9 @@ impl Workspaces {
         if let Some(project) = &*project {
             return Ok(project.clone());
         }
-        self.ensure_local([code])?;
-        let store = self.store()?;
-        let (mut bytes, path) = (Vec::new(), store.path(code));
-        let read = store.read(code)?.read_to_end(&mut bytes);
-        read.map_err(|error| Error::storage("read", &path, &error))?;
-        let manifest = Arc::new(CodeManifest::decode(&bytes)?);
-        self.ensure_local(manifest.blobs())?;
-        Ok(project.insert((manifest, SystemTime::now())).clone())
+        let snapshot = code_snapshot::load(self, code)?;
+        ContentReader::new(self).prefetch(snapshot.files().map(|(_, content)| content))?;
+        Ok(project.insert(Arc::new(snapshot)).clone())
     }
 
     /// Fetches blobs that are missing or damaged: after a power failure the end of a file may be
