@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use crate::artifact::ArtifactFile;
 use crate::error::{Code, Error};
 use crate::ids::Digest;
 use crate::output::OutputKind;
@@ -36,16 +35,6 @@ pub fn references_in(value: &Value) -> Vec<Digest> {
         rest = &rest[end..];
     }
     digests
-}
-
-/// The blobs of an output: the content of a file, or the texts of a value.
-pub fn blobs_of(name: &str, value: &Value) -> Vec<Digest> {
-    if OutputKind::File.matches(name) {
-        let file = ArtifactFile::from_output(name, value).filter(|file| file.is_stored);
-        file.into_iter().map(|file| file.blob).collect()
-    } else {
-        references_in(value)
-    }
 }
 
 /// The texts that a task needs from the catalog before it starts.

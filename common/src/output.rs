@@ -10,7 +10,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutputKind {
     Parameter,
-    /// An artifact, named by its path. The value is a [`crate::artifact::ArtifactFile`].
+    /// An artifact, named by its path. The value is a [`crate::artifact::Artifact`].
     File,
     Metric,
     /// The code that ran, such as an image digest. The name is one of [`crate::code_identity`].

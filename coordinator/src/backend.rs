@@ -60,7 +60,7 @@ impl ClusterBackend {
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         self.destinations.check(&submission.context)?;
-        self.blobs.lock_for_run_start(submission.context.code_snapshot)
+        self.blobs.lock_for_run_start(submission)
     }
 
     /// Waits for the archive of a run that has just ended.

@@ -1,9 +1,9 @@
 //! Bundles: an ended run and everything that it references, in one file.
 //!
 //! A bundle is a tar archive. `runs/RUN/GENERATION/` has the archives as a state directory does,
-//! and `blobs/SHA-256` the artifacts, large values and code snapshots. Bundles are untrusted input.
+//! and `blobs/SHA-256` the blobs that they reference. Bundles are untrusted input.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt as _;
@@ -20,6 +20,8 @@ use dagmar_runs::inputs::InputFiles;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::references::BlobUses;
+use dagmar_storage::tree::ContentReader;
 use dagmar_storage::{BlobStore, BlobWriter};
 use dagmar_submission::{code_snapshot, pipeline_files};
 use tar::{Builder, EntryType, Header};
@@ -128,9 +130,9 @@ fn write(
     let mut tar = Builder::new(BufWriter::new(file.as_file()));
     let run = &newest.manifest.record.run_id;
     let run_directory = directory.project.history().runs_dir().join(run.as_str());
-    let store = with_files.then(|| directory.catalog()).transpose()?;
-    let mut referenced = BTreeSet::new();
-    for archive in newest.earlier_generations()?.iter().chain([newest]) {
+    let earlier = newest.earlier_generations()?;
+    let generations = || earlier.iter().chain([newest]);
+    for archive in generations() {
         let generation = archive.manifest.record.generation.to_string();
         let from = run_directory.join(&generation);
         let to = Path::new(RUNS).join(run.as_str()).join(&generation);
@@ -138,7 +140,7 @@ fn write(
             let (from, to) = (from.join(&name), to.join(&name));
             let appended = if name == MANIFEST {
                 // The manifest in memory may have an attached snapshot.
-                append_manifest(&mut tar, &archive.manifest, &to)
+                append_bytes(&mut tar, &to, &seal_manifest(&archive.manifest))
             } else if from.is_dir() {
                 tar.append_dir_all(to, from)
             } else {
@@ -146,22 +148,16 @@ fn write(
             };
             appended.map_err(to_error)?;
         }
-        if let Some(store) = store {
-            let read = |blob| store.content(blob);
-            blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
-        }
     }
-    if let Some(store) = store {
-        let (present, missing): (Vec<_>, Vec<_>) =
-            referenced.into_iter().partition(|blob| store.contains(*blob));
-        for blob in present {
-            let name = Path::new(BLOBS).join(blob.to_string());
-            tar.append_file(name, &mut store.read(blob)?).map_err(to_error)?;
-        }
-        if !missing.is_empty() {
-            let count = display::format_count(missing.len() as u64, "file");
+    if with_files {
+        let store = directory.catalog()?;
+        let uses = BlobUses::collect(store, |references| {
+            generations().try_for_each(|archive| blobs::follow_run(references, archive.run_log()?))
+        })?;
+        if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
+            let count = display::format_count(missing, "file");
             let mut lines = vec![format!("the export is missing {count} of {run}")];
-            lines.extend(lost_results(newest, &|blob| !store.contains(blob)));
+            lines.extend(lost_results(newest, store, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
         }
     }
@@ -169,16 +165,43 @@ fn write(
     file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
-fn append_manifest(
+/// Returns the number of blobs that the store lacks. A pack can also hold files of other runs,
+/// which must not leave with this one; its files are then written one by one.
+fn append_blobs(
     tar: &mut Builder<impl Write>,
-    manifest: &ArchiveManifest,
-    to: &Path,
-) -> io::Result<()> {
-    let bytes = seal_manifest(manifest);
+    store: &BlobStore,
+    uses: BlobUses,
+    target: &Path,
+) -> Result<u64, Error> {
+    let to_error = |error| Error::storage("write", target, &error);
+    let name = |blob: Digest| Path::new(BLOBS).join(blob.to_string());
+    let (blobs, files) = uses.without_other_files(|pack| store.contains(pack));
+    let (mut written, mut missing): (HashSet<_>, HashSet<_>) =
+        blobs.iter().copied().partition(|blob| store.contains(*blob));
+    for blob in blobs.into_iter().filter(|blob| written.contains(blob)) {
+        tar.append_file(name(blob), &mut store.read(blob)?).map_err(to_error)?;
+    }
+    let mut reader = ContentReader::new(store);
+    for file in files {
+        if written.contains(&file.hash) {
+            continue;
+        }
+        match reader.read(&file) {
+            Err(error) if error.code == Code::NotFound => _ = missing.insert(file.hash),
+            bytes => {
+                append_bytes(tar, &name(file.hash), &bytes?).map_err(to_error)?;
+                written.insert(file.hash);
+            }
+        }
+    }
+    Ok(missing.difference(&written).count() as u64)
+}
+
+fn append_bytes(tar: &mut Builder<impl Write>, to: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut header = Header::new_gnu();
     header.set_size(bytes.len() as u64);
     header.set_mode(0o600);
-    tar.append_data(&mut header, to, &*bytes)
+    tar.append_data(&mut header, to, bytes)
 }
 
 /// Adds the runs in a bundle to a directory. Importing a run again changes nothing.

@@ -9,20 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
 use dagmar_api::{RunLogEntries, RunService};
-use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::large_value;
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
-use dagmar_common::record::{RunLogEntry, RunStatus, display};
+use dagmar_common::record::{RunLogEntry, RunStatus, Submission, display};
 use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
 use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::retry::plan::lost_results;
-use dagmar_runs::{blobs, code_snapshots, index};
-use dagmar_storage::BlobStore;
+use dagmar_runs::{blobs, index};
 use dagmar_worker::logs::segments::LogStore;
 
 use crate::exported::ExportStore;
@@ -80,11 +76,16 @@ pub fn ended_run(
             format!("a different run named {run} already exists, or {run} was retried locally");
         return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
-    download_run_blobs(source, directory.catalog()?, &archive).map_err(|error| {
-        // A store knows only the hash of a file.
-        let lost = lost_results(&archive, &|blob| error.message.contains(&blob.to_string()));
-        lost.into_iter().fold(error, Error::with_detail)
-    })?;
+    let store = directory.catalog()?;
+    let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
+    blobs::download(store, &fetch, &|it| blobs::follow_run(it, archive.run_log()?)).map_err(
+        |error| {
+            // A store knows only the hash of a file.
+            let lost =
+                lost_results(&archive, store, &|blob| error.message.contains(&blob.to_string()));
+            lost.into_iter().fold(error, Error::with_detail)
+        },
+    )?;
     if is_new {
         index::append(&history, &archive.summary())?;
     }
@@ -95,36 +96,17 @@ pub fn ended_run(
     Ok(())
 }
 
-fn download_run_blobs(
-    source: &dyn RunService,
-    store: &BlobStore,
-    archive: &Archive,
-) -> Result<(), Error> {
-    // Fetch the manifests first, since they list the other files.
-    source
-        .download_blobs(&code_snapshots::all_snapshots(&archive.manifest.record.context), store)?;
-    let mut referenced = BTreeSet::new();
-    let read = |blob| store.content(blob);
-    blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
-    source.download_blobs(&Vec::from_iter(referenced), store)
-}
-
-/// Copies the code snapshot of a run, and the artifacts and large values that one step receives.
+/// Copies the code snapshot and the inputs of a run of one step.
 pub fn step_inputs(
     source: &dyn RunService,
     directory: &StandaloneBackend,
-    context: &RunContext,
-    values: &[(Arc<str>, Value)],
+    submission: &Submission,
 ) -> Result<(), Error> {
     let store = directory.catalog()?;
-    let inputs = values.iter().flat_map(|(name, value)| large_value::blobs_of(name, value));
-    let mut referenced: BTreeSet<Digest> = inputs.collect();
-    if let Some(manifest) = context.code_snapshot {
-        source.download_blobs(&[manifest], store)?;
-        let read = |blob| store.content(blob);
-        blobs::visit_snapshot(manifest, &read, &mut |blob| _ = referenced.insert(blob))?;
-    }
-    source.download_blobs(&Vec::from_iter(referenced), store)
+    blobs::download(store, &|blobs| source.download_blobs(blobs, store), &|references| {
+        references.values(&submission.parameters)?;
+        submission.context.code_snapshot.map_or(Ok(()), |root| references.tree(root))
+    })
 }
 
 /// Copies the ended runs in a shared store into a directory, and returns those that are new.
@@ -139,9 +121,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
     let new: Vec<RunId> = indexed()?.filter(|run| !existing.contains(run)).collect();
     for run in &new {
         let Some(archive) = Archive::newest(&history, run)? else { continue };
-        let (mut referenced, read) = (BTreeSet::new(), |blob| store.content(blob));
-        blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
-        store.download(Vec::from_iter(referenced))?;
+        store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
     }
     Ok(new)
 }

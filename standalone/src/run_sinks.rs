@@ -1,6 +1,7 @@
 //! Delivery of an ended local run to its sinks, with one attempt for each.
 
 use std::fs;
+use std::sync::OnceLock;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, check_run_id};
@@ -42,8 +43,11 @@ fn with_run(
     work: impl FnOnce(&Archive, &EndedRun<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
-    let catalog = project.catalog();
-    let locate_blob: &BlobLocator = &move |blob| BlobStore::open(&catalog)?.locate(blob);
+    // Opened on first use, because most runs have no sink.
+    let (catalog, store) = (project.catalog(), OnceLock::new());
+    let locate_blob: &BlobLocator = &move |blob| {
+        store.get_or_init(|| BlobStore::open(&catalog)).as_ref().map_err(Error::clone)?.locate(blob)
+    };
     work(&archive, &archive.for_sinks(locate_blob)?)
 }
 

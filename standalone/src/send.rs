@@ -7,7 +7,6 @@ use dagmar_client::Client;
 use dagmar_common::context::{Checkpoint, RunTransfer};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::large_value;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission};
 use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
@@ -19,7 +18,7 @@ use dagmar_runs::code_snapshots::SourceHistory;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::steps::for_each_step;
-use dagmar_storage::references::References;
+use dagmar_storage::references::BlobUses;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
@@ -86,15 +85,16 @@ impl Transfer<'_> {
             RunTransfer { edited_files: Vec::from_iter(edited), checkpoints: vec![] };
 
         let store = BlobStore::open(&project.catalog())?;
-        let parameters = record.initial_parameters.iter();
-        let parameters = parameters.flat_map(|(name, value)| large_value::blobs_of(name, value));
-        let mut blobs: Vec<Digest> =
-            plan.blobs().map(|(blob, ..)| blob).chain(parameters).collect();
-        for (key, listing) in checkpoints(project, &store, archive, snapshot)? {
-            References::new(&store, &mut |used| blobs.push(used.blob())).tree(listing)?;
+        let checkpoints = checkpoints(project, &store, archive, snapshot)?;
+        let uses = BlobUses::collect(&store, |references| {
+            references.values(&record.initial_parameters)?;
+            plan::follow_results(references, plan.stored_results())?;
+            checkpoints.iter().try_for_each(|(_, listing)| references.tree(*listing))
+        })?;
+        self.cluster.upload_blobs(&store, uses.resolve(|pack| store.contains(pack)).into_iter())?;
+        for (key, listing) in checkpoints {
             transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }
-        self.cluster.upload_blobs(&store, blobs.into_iter())?;
 
         let context = &mut submission.context;
         (context.code_snapshot, context.transfer) = (Some(snapshot), Some(transfer));

@@ -81,8 +81,7 @@ impl StepShell {
     ) -> Result<StartedRun, Error> {
         directory.project.prepare()?;
         if !source.shares_working_tree() {
-            let Submission { context, parameters, .. } = &self.submission;
-            download::step_inputs(source, directory, context, parameters)?;
+            download::step_inputs(source, directory, &self.submission)?;
         }
         archiving::clean_up(&directory.project)?;
         if !self.is_in_place {

@@ -9,8 +9,9 @@ use dagmar_common::error::Error;
 use dagmar_common::lease::LogRange;
 use dagmar_integrations::sinks::EndedRun;
 use dagmar_runs::archive::Archive;
+use dagmar_storage::SharedStore;
 use dagmar_storage::files::{AtomicFile, Durability, create_private_dir};
-use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_storage::tree::{Existing, Unpacker};
 use dagmar_submission::STATE_DIR;
 
 use super::{Project, logs};
@@ -78,29 +79,25 @@ fn copy_files(
         logs.extend(log.map(|log| (name, log)));
         Ok(())
     })?;
-    let (store, run) = (BlobStore::open(&project.catalog())?, &ended.record.run_id);
+    let run = &ended.record.run_id;
     // An artifact takes precedence over a log with the same name.
-    logs.retain(|(name, _)| !files.contains_key(name.as_str()));
+    logs.retain(|(name, _)| files.below(Path::new(name)).is_empty());
     match destination {
         Destination::Directory(dir) => {
             let dir = dir.join(run.as_str());
             write_outputs(archive, &logs, &dir)?;
-            files.into_iter().try_for_each(|(path, file)| {
-                let path = dir.join(&*path);
-                create_private_dir(path.parent().unwrap_or(&dir))?;
-                let to =
-                    fs::File::create(&path).map_err(|it| Error::storage("write", &path, &it))?;
-                dagmar_storage::tree::ContentReader::new(&store).copy(&file.content(), &to, &path)
-            })
+            Unpacker::new(ended, Existing::ReplaceFiles).unpack(&files, &dir)
         }
         Destination::Bucket(bucket) => {
             let staging = project.root().join(STATE_DIR).join(format!(".{run}.logs"));
-            let written = write_outputs(archive, &logs, &staging);
-            let copied = written.and_then(|()| {
-                let files = files.into_iter().map(|(path, file)| (path, store.path(file.blob)));
-                let logs = logs.iter().map(|(name, _)| (name.as_str().into(), staging.join(name)));
-                let all = files.chain(logs).map(|(name, path)| (format!("{run}/{name}"), path));
-                bucket.put_files_blocking(&all.collect::<Vec<_>>())
+            let object = |name: &str, path: PathBuf| (format!("{run}/{name}"), path);
+            let copied = write_outputs(archive, &logs, &staging).and_then(|()| {
+                let logs = logs.iter().map(|(name, _)| object(name, staging.join(name)));
+                bucket.put_files_blocking(&logs.collect::<Vec<_>>())?;
+                ended.for_each_batch(&files, |batch| {
+                    let files = batch.iter().map(|file| object(&file.name, file.location.clone()));
+                    bucket.put_files_blocking(&files.collect::<Vec<_>>())
+                })
             });
             fs::remove_dir_all(&staging).map_err(|it| Error::storage("remove", &staging, &it))?;
             copied

@@ -16,7 +16,7 @@ use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
-use dagmar_storage::tree::{Entry, Existing, Tree, Unpacker};
+use dagmar_storage::tree::{Existing, Unpacker};
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
@@ -72,8 +72,8 @@ impl WorkingTree for StandaloneBackend {
         if submission.run == archive.manifest.record.run_id {
             sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
-        let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
-        artifacts::check_restore(&self.project, archive, &files)
+        let restorations = artifacts::to_restore(&self.project, archive, submission, plan)?;
+        artifacts::check_restore(&self.project, archive, &restorations)
     }
 
     fn restore(
@@ -82,20 +82,20 @@ impl WorkingTree for StandaloneBackend {
         submission: &Submission,
         plan: &RetryPlan,
     ) -> Result<(), Error> {
-        let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
-        if files.is_empty() {
+        let restorations = artifacts::to_restore(&self.project, archive, submission, plan)?;
+        if restorations.is_empty() {
             return Ok(());
         }
         let (store, run) = (BlobStore::open(&self.project.catalog())?, &submission.run);
-        let paths = files.iter().map(|(file, directory)| (&**directory, &*file.path));
+        let paths = restorations
+            .iter()
+            .flat_map(|it| it.paths.iter().map(|path| (&*it.directory, &**path)));
         let directories = self.project.lock_directories();
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        files.iter().try_for_each(|(file, directory)| {
-            Unpacker::new(&store, Existing::ReplaceFiles)
-                .unpack(&Tree::new(vec![Entry::file(&*file.path, file.content())])?, directory)
-        })
+        let unpacker = Unpacker::new(&store, Existing::ReplaceFiles);
+        restorations.iter().try_for_each(|it| unpacker.unpack(&it.tree, &it.directory))
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {

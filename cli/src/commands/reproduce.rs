@@ -6,7 +6,8 @@ use std::sync::Arc;
 use clap::Args;
 use dagmar_api::{ReproduceRequest, new_request_id};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, compare_outputs};
+use dagmar_common::record::artifacts::NoListings;
+use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, Outputs};
 use dagmar_common::record::display;
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::diff;
@@ -51,21 +52,26 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
 
     let side = |run| diff::load_side(session.service.run_log(run)?);
     let sides = [side(&original)?, side(&run)?];
-    if compare_outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
+    let steps = diff::outputs(&*session.service, &sides)?;
+    if steps.iter().all(|(_, with_state)| with_state.len() == 1) {
         session.hint("only step states are compared because no step has outputs or artifacts");
     }
-    for difference in compare::compare(&sides[0], &sides[1]).environment {
+    for difference in compare::compare(&sides[0], &sides[1], &NoListings)?.environment {
         if difference.name.starts_with(compare::IMAGE_PREFIX) {
             session.hint(&format!("environment changed:{}", line(&diff::to_message(difference))));
         }
     }
-    print_comparison(&sides, arguments.verbose)
+    print_comparison(&sides, steps, arguments.verbose)
 }
 
-fn print_comparison([original, other]: &[ComparedRun; 2], is_verbose: bool) -> CommandResult {
+fn print_comparison(
+    [original, other]: &[ComparedRun; 2],
+    steps: Vec<(Arc<str>, Outputs)>,
+    is_verbose: bool,
+) -> CommandResult {
     let (mut first, mut same, mut varying): (Option<Arc<str>>, u64, u64) = (None, 0, 0);
     let mut out = stdout();
-    for (path, outputs) in compare_outputs(original, other) {
+    for (path, outputs) in steps {
         for (name, output) in outputs {
             let verdict = match output {
                 OutputComparison::Same => {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::artifact::Artifact;
 use dagmar_common::record::{NodeRecord, display};
 use dagmar_common::value::Value;
 
@@ -26,9 +26,10 @@ pub struct Files {
 impl Files {
     pub fn push(&mut self, node: &NodeRecord, path: &str) {
         // A composite repeats the artifacts of its frames.
-        let inputs = node.attempts.last().map(|attempt| list_files(&attempt.parameters));
-        let Some(inputs) = inputs else { return };
-        let (put, unstored) = (list_files(&node.outputs), unstored_files::unstored_files(node));
+        let Some(attempt) = node.attempts.last() else { return };
+        // The step may have selected only some files of a directory.
+        let inputs = list_files(&attempt.parameters, "from ");
+        let (put, unstored) = (list_files(&node.outputs, ""), unstored_files::unstored_files(node));
         if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
             return;
         }
@@ -59,12 +60,14 @@ impl Files {
     }
 }
 
-/// The files among these entries: `data/a.csv (1.2 kB), b.csv (3 bytes) and 4 more`.
-fn list_files(entries: &[(Arc<str>, Value)]) -> String {
-    let files = entries.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-    let files: Vec<ArtifactFile> = files.collect();
-    let describe = |file: &ArtifactFile| {
-        format!("{} ({})", escaped(&file.path), display::format_bytes(file.size))
+/// The artifacts among these entries: `a.csv (1.2 kB), images/ (20 files, 3.0 MB) and 4 more`.
+/// `tree_prefix` precedes each directory.
+fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
+    let files = entries.iter().filter_map(|(name, value)| Artifact::from_output(name, value));
+    let files: Vec<Artifact> = files.collect();
+    let describe = |artifact: &Artifact| {
+        let prefix = if matches!(artifact, Artifact::Tree(_)) { tree_prefix } else { "" };
+        format!("{prefix}{}", escaped(&display::format_artifact(artifact)))
     };
     let names: Vec<String> = files.iter().take(LISTED_MAX).map(describe).collect();
     match files.len() - names.len() {

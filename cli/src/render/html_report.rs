@@ -2,8 +2,11 @@
 
 use std::io::{self, Write};
 
+use dagmar_common::artifact::Artifact;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::display::{format_span_short, format_time, run_status_label};
+use dagmar_common::record::display::{
+    describe_references, format_artifact, format_span_short, format_time, run_status_label,
+};
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::step_path::format_step_path;
@@ -55,7 +58,10 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
         rows.push(("duration".to_owned(), format_span_short(duration)));
     }
     let parameters = record.initial_parameters.iter();
-    rows.extend(parameters.map(|(name, value)| (name.to_string(), value.raw_json().to_owned())));
+    rows.extend(parameters.map(|(name, value)| match Artifact::from_output(name, value) {
+        Some(artifact) => ("artifact".to_owned(), format_artifact(&artifact)),
+        None => (name.to_string(), describe_references(value).raw_json().to_owned()),
+    }));
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
         let (name, value) = (escape_xml(name), escape_xml(value));

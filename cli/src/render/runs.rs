@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::artifact::Artifact;
 use dagmar_common::context::Submitter;
+use dagmar_common::data::DataRef;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{
     AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
@@ -28,6 +30,8 @@ const RUN_WIDTH_MAX: usize = 40;
 
 /// Longer values of parameters are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 30;
+/// The description of a file or directory ends with its size and hash.
+const DATA_WIDTH_MAX: usize = 100;
 
 /// Longer paths of pipelines are truncated in the middle.
 const PIPELINE_WIDTH_MAX: usize = 24;
@@ -332,7 +336,13 @@ impl Origin<'_> {
     /// `n=5  name=x`, as `-p` takes them.
     fn parameters(&self) -> String {
         let format_parameter = |(name, value): &(Arc<str>, Value)| {
-            format!("{}={}", escaped(name), truncate(&escaped(&value.unquoted()), VALUE_WIDTH_MAX))
+            if let Some(artifact) = Artifact::from_output(name, value) {
+                return escaped(&display::format_artifact(&artifact));
+            }
+            let width =
+                if DataRef::from_value(value).is_some() { DATA_WIDTH_MAX } else { VALUE_WIDTH_MAX };
+            let text = escaped(&display::describe_references(value).unquoted());
+            format!("{}={}", escaped(name), truncate(&text, width))
         };
         self.parameters.iter().map(format_parameter).collect::<Vec<_>>().join("  ")
     }

@@ -14,17 +14,21 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::artifact::{ArtifactFile, is_object};
+use dagmar_common::artifact::{self, Artifact};
+use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
-use dagmar_common::value::Value;
+use dagmar_storage::tree::{self, ContentReader, StoreLister, Tree};
+use dagmar_storage::{BlobSource, files};
 use serde_json::Value as Json;
+
+/// How many files of a run are made available at a time.
+const FILES_PER_BATCH: usize = 10_000;
 
 /// A service that gets ended runs. Each call is one attempt, and must have a deadline.
 pub trait RunSink: Debug + Send + Sync {
@@ -53,6 +57,21 @@ pub struct EndedRun<'a> {
     pub locate_blob: &'a BlobLocator,
 }
 
+/// An artifact whose content is in a file of its own.
+#[derive(Debug)]
+pub struct LocalArtifact<'a> {
+    pub name: String,
+    pub content: &'a FileContent,
+    pub location: PathBuf,
+}
+
+impl BlobSource for EndedRun<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let path = (self.locate_blob)(blob)?;
+        File::open(&path).map_err(|error| Error::storage("read", &path, &error))
+    }
+}
+
 impl EndedRun<'_> {
     pub fn for_each_node(
         &self,
@@ -66,21 +85,58 @@ impl EndedRun<'_> {
         })
     }
 
-    /// The stored artifacts by path. Of several with one path, the last in the graph counts.
-    pub fn artifacts(&self) -> Result<BTreeMap<Arc<str>, ArtifactFile>, Error> {
-        let mut artifacts = BTreeMap::new();
-        let mut collect = |values: &[(Arc<str>, Value)]| {
-            let files =
-                values.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-            let files = files.filter(|file| file.is_stored && !is_object(&file.path));
-            artifacts.extend(files.map(|file| (file.path.clone(), file)));
-        };
+    /// The stored artifacts as one directory. Where several have a path, the run's final outputs
+    /// count, and otherwise those of the step that ended last.
+    pub fn artifacts(&self) -> Result<Tree, Error> {
+        let mut by_key = BTreeMap::new();
         self.for_each_node(|node| {
-            collect(&node.outputs);
+            for (key, value) in &node.outputs {
+                let Some(found) = Artifact::from_output(key, value) else { continue };
+                let order = (false, node.end_index, artifact::position(value));
+                if by_key.get(key).is_none_or(|(earlier, _)| *earlier <= order) {
+                    by_key.insert(key.clone(), (order, found));
+                }
+            }
             Ok(())
         })?;
-        collect(&self.record.final_parameters);
-        Ok(artifacts)
+        for (key, value) in &self.record.final_parameters {
+            let Some(found) = Artifact::from_output(key, value) else { continue };
+            let ended = by_key.get(key).and_then(|((_, ended, _), _)| *ended);
+            by_key.insert(key.clone(), ((true, ended, artifact::position(value)), found));
+        }
+        let mut ordered: Vec<_> = by_key.into_values().collect();
+        ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let artifacts = ordered.into_iter().map(|(_, found)| found).filter(Artifact::is_stored);
+        tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))
+    }
+
+    /// Calls `send` with the files of a tree: at least once, and once for each batch. Packed files
+    /// exist only during their call.
+    pub fn for_each_batch(
+        &self,
+        tree: &Tree,
+        mut send: impl FnMut(&[LocalArtifact<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (mut remaining, mut reader) = (tree.files().peekable(), ContentReader::new(self));
+        loop {
+            let (temp, mut batch) = (files::private_temp_dir()?, Vec::new());
+            for (path, content) in remaining.by_ref().take(FILES_PER_BATCH) {
+                let location = if content.location == FileLocation::Blob {
+                    (self.locate_blob)(content.hash)?
+                } else {
+                    let location = temp.path().join(batch.len().to_string());
+                    let file = File::create(&location);
+                    let file = file.map_err(|error| Error::storage("write", &location, &error))?;
+                    reader.copy(content, &file, &location)?;
+                    location
+                };
+                batch.push(LocalArtifact { name: display_path(path), content, location });
+            }
+            send(&batch)?;
+            if remaining.peek().is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Writes the run log as JSON to `file`, which is open at `path`.
@@ -90,7 +146,9 @@ impl EndedRun<'_> {
             Error::new(Code::Damaged, format!("cannot load the run's graph: {error}"))
         })?;
         let header = RunLogHeader { record: self.record, graph: &graph, code: self.code };
-        let mut writer = RunLogWriter::begin(BufWriter::new(file), header).map_err(to_error)?;
+        let lister = StoreLister::new(self);
+        let mut writer =
+            RunLogWriter::begin(BufWriter::new(file), header, &lister).map_err(to_error)?;
         for entry in (self.entries)() {
             writer.entry(entry?).map_err(to_error)?;
         }

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::artifacts::{self, ArtifactLister, PathDifference, artifacts_in};
 use super::pipeline_description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
 use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, display};
-use crate::artifact::{ArtifactFile, PathPattern};
+use crate::artifact::{Artifact, PathPattern};
 use crate::code_identity;
+use crate::data::{self, DataRef, display_path};
+use crate::error::Error;
 use crate::graph::{Graph, NodeKind};
 use crate::output::OutputKind;
 use crate::step_path::format_step_path;
@@ -18,6 +21,11 @@ pub const PARAMETER_PREFIX: &str = "parameter ";
 pub const PACKAGES_PREFIX: &str = "packages of ";
 /// The same for the image of a step.
 pub const IMAGE_PREFIX: &str = "image of ";
+/// The same for an artifact.
+const FILE_PREFIX: &str = "file ";
+
+/// How many differing files of a step's directories are named. The others are counted.
+const NAMED_FILES_MAX: usize = 20;
 
 /// The data of one run that a comparison needs.
 #[derive(Clone, Debug)]
@@ -74,18 +82,24 @@ impl ComparedRun {
     }
 }
 
-pub fn compare(left: &ComparedRun, right: &ComparedRun) -> RunComparison {
-    let pairs = pair_steps(left, right);
-    let steps = pairs.iter().filter_map(|(path, pair)| {
-        let mut differences = Vec::new();
-        diff_attributes(pair.map(result_attributes), &mut differences);
+pub fn compare(
+    left: &ComparedRun,
+    right: &ComparedRun,
+    lister: &dyn ArtifactLister,
+) -> Result<RunComparison, Error> {
+    let (pairs, mut steps) = (pair_steps(left, right), Vec::new());
+    for (path, pair) in &pairs {
+        let varies = || [left, right].map(|side| varying_outputs(&side.graph, path)).concat();
+        let outputs = compare_step(*pair, &varies, lister)?.into_iter();
+        let differences = outputs.filter_map(|(name, output)| match output {
+            OutputComparison::Different(values) => Some(Difference { name, values }),
+            OutputComparison::Same | OutputComparison::Varies => None,
+        });
+        let differences: Vec<Difference> = differences.collect();
         if !differences.is_empty() {
-            let varies = [left, right].map(|side| varying_outputs(&side.graph, path)).concat();
-            differences.retain(|change| !matches_any(&varies, &change.name));
+            steps.push(((*path).clone(), differences));
         }
-        (!differences.is_empty()).then(|| ((*path).clone(), differences))
-    });
-    let steps: Vec<_> = steps.collect();
+    }
     let first = steps.first().map(|(path, _)| &**path);
 
     let mut inputs = Vec::new();
@@ -96,7 +110,7 @@ pub fn compare(left: &ComparedRun, right: &ComparedRun) -> RunComparison {
     let mut environment = Vec::new();
     diff_attributes([code_attributes(left), code_attributes(right)], &mut environment);
     compare_environments(&pairs, first, &mut environment);
-    RunComparison { inputs, environment, steps }
+    Ok(RunComparison { inputs, environment, steps })
 }
 
 /// Adds the keys whose texts differ, those of the step `first` before others.
@@ -202,27 +216,88 @@ fn identity_attributes(node: &NodeRecord) -> Attributes {
 }
 
 /// The outputs of one step by name.
-type Outputs = Vec<(String, OutputComparison)>;
+pub type Outputs = Vec<(String, OutputComparison)>;
 
 /// All outputs of all steps, in the order in which the steps ran.
-pub fn compare_outputs(left: &ComparedRun, right: &ComparedRun) -> Vec<(Arc<str>, Outputs)> {
-    let step = |(path, pair): (&Arc<str>, [Option<&NodeRecord>; 2])| {
-        let values = pair.map(result_attributes);
-        let names: BTreeSet<&String> = values.iter().flat_map(BTreeMap::keys).collect();
-        let varies = varying_outputs(&left.graph, path);
-        let output = |name: &String| {
-            let values = [&values[0], &values[1]].map(|values| values.get(name).cloned());
-            if values[0] == values[1] {
-                OutputComparison::Same
-            } else if matches_any(&varies, name) {
-                OutputComparison::Varies
-            } else {
-                OutputComparison::Different(values)
-            }
-        };
-        (path.clone(), names.into_iter().map(|name| (name.clone(), output(name))).collect())
+pub fn compare_outputs(
+    left: &ComparedRun,
+    right: &ComparedRun,
+    lister: &dyn ArtifactLister,
+) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
+    let step = |(path, pair): StepPair<'_>| {
+        Ok((path.clone(), compare_step(pair, &|| varying_outputs(&left.graph, path), lister)?))
     };
     pair_steps(left, right).into_iter().map(step).collect()
+}
+
+/// A directory is one output if it is the same, or if its listing is unavailable. Otherwise the
+/// files that differ are.
+fn compare_step(
+    pair: [Option<&NodeRecord>; 2],
+    varies: &dyn Fn() -> Vec<PathPattern>,
+    lister: &dyn ArtifactLister,
+) -> Result<Outputs, Error> {
+    let [left, right] = pair.map(result_attributes);
+    let varies = if left == right { Vec::new() } else { varies() };
+    let names = left.keys().chain(right.keys().filter(|name| !left.contains_key(*name)));
+    let output = |name: &String| {
+        let values = [&left, &right].map(|side| side.get(name).cloned());
+        let output = if values[0] == values[1] {
+            OutputComparison::Same
+        } else if matches_any(&varies, name) {
+            OutputComparison::Varies
+        } else {
+            OutputComparison::Different(values)
+        };
+        (name.clone(), output)
+    };
+    let mut outputs: Outputs = names.map(output).collect();
+    let is_differing_artifact = |(name, output): &(String, OutputComparison)| {
+        name.starts_with(FILE_PREFIX) && matches!(output, OutputComparison::Different(_))
+    };
+    let Some(first) = outputs.iter().position(is_differing_artifact) else { return Ok(outputs) };
+    let sides = pair.map(|node| node.map_or_else(Vec::new, |node| artifacts_in(&node.outputs)));
+    if !sides.iter().any(|side| artifacts::has_tree(side)) {
+        return Ok(outputs);
+    }
+    match compare_files([&sides[0], &sides[1]], &varies, lister) {
+        Ok(files) => {
+            outputs.retain(|output| !is_differing_artifact(output));
+            outputs.splice(first..first, files);
+        }
+        Err(error) if artifacts::is_unavailable(&error) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(outputs)
+}
+
+/// The files that differ. Those that are expected to vary count as one output.
+fn compare_files(
+    sides: [&[Artifact]; 2],
+    varies: &[PathPattern],
+    lister: &dyn ArtifactLister,
+) -> Result<Outputs, Error> {
+    let (mut outputs, mut unnamed, mut varying) = (Outputs::new(), [0, 0], 0);
+    lister.differences(sides, &mut |PathDifference { path, values }| {
+        if varies.iter().any(|pattern| pattern.matches(path)) {
+            varying += 1;
+        } else if outputs.len() < NAMED_FILES_MAX {
+            let name = format!("{FILE_PREFIX}{}", display_path(path));
+            outputs.push((name, OutputComparison::Different(values)));
+        } else {
+            for (count, value) in unnamed.iter_mut().zip(values) {
+                *count += u64::from(value.is_some());
+            }
+        }
+    })?;
+    if unnamed != [0, 0] {
+        let counts = unnamed.map(|count| (count > 0).then(|| display::format_count(count, "file")));
+        outputs.push(("other files that differ".to_owned(), OutputComparison::Different(counts)));
+    }
+    if varying > 0 {
+        outputs.push((display::format_count(varying, "file"), OutputComparison::Varies));
+    }
+    Ok(outputs)
 }
 
 /// Whether `value NAME`, `metric NAME` or `file PATH` is one of these outputs.
@@ -270,12 +345,43 @@ fn diff_attributes([left, right]: [Attributes; 2], differences: &mut Vec<Differe
 }
 
 fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
-    let attribute = |(name, value): &(Arc<str>, Value)| match ArtifactFile::from_output(name, value)
-    {
-        Some(file) => (format!("file {}", file.path), format!("{:.12}", file.blob)),
-        None => (format!("{prefix}{name}"), value.raw_json().to_owned()),
-    };
-    values.iter().filter(|(name, _)| !OutputKind::of(name).is_log_only()).map(attribute).collect()
+    let mut attributes = Attributes::new();
+    for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
+        let text = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
+        attributes.insert(format!("{prefix}{name}"), text.raw_json().to_owned());
+    }
+    for artifact in artifacts_in(values) {
+        let mut text = format!("{:.12}", artifact.hash());
+        if let Artifact::Tree(tree) = &artifact {
+            text += &format!(" ({})", display::format_tree(&tree.tree));
+        }
+        // Several patterns can match files of one directory.
+        let name = format!("{FILE_PREFIX}{}", display::artifact_name(&artifact));
+        attributes.entry(name).and_modify(|all| all.extend([", ", &text])).or_insert(text);
+    }
+    attributes
+}
+
+/// Describes data without its name and its location, which comparisons ignore.
+fn describe_content(reference: &DataRef) -> String {
+    let (hash, size) = (reference.hash(), display::format_bytes(reference.size()));
+    match reference {
+        DataRef::File { .. } => format!("file {hash:.12} ({size})"),
+        DataRef::Dir { tree, .. } => {
+            format!("directory {hash:.12} ({})", display::format_tree(tree))
+        }
+        DataRef::Object { type_name, .. } => format!("{type_name} {hash:.12} ({size})"),
+    }
+}
+
+/// A value that equals another if they refer to the same contents, wherever those are stored.
+pub fn by_content(value: &Value) -> Value {
+    data::replace_references(value, |reference| {
+        let is_dir = matches!(reference, DataRef::Dir { .. });
+        let content =
+            serde_json::json!({ "dagmar_content": [is_dir, reference.hash().to_string()] });
+        Some(Value::from_json(&content))
+    })
 }
 
 fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
@@ -306,9 +412,15 @@ fn code_attributes(side: &ComparedRun) -> Attributes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::artifact::ArtifactTree;
+    use crate::data::TreeRef;
     use crate::graph::Section;
-    use crate::ids::LogIndex;
+    use crate::ids::{Digest, LogIndex};
     use crate::record::{AttemptRecord, NodeStatus, fixture};
+
+    fn compare(left: &ComparedRun, right: &ComparedRun) -> RunComparison {
+        super::compare(left, right, &artifacts::NoListings).unwrap()
+    }
 
     fn compared_run(region: &str, steps: &[(&str, u64, &str)]) -> ComparedRun {
         let mut record = fixture::record();
@@ -323,6 +435,26 @@ mod tests {
             side.push(RunLogEntry::Node(node));
         }
         side
+    }
+
+    #[test]
+    fn data_is_compared_by_content_and_not_by_location() {
+        let side = |root: u8, hash: u8| {
+            let (root, hash) = (Digest([root; 32]), Digest([hash; 32]));
+            let tree = TreeRef { root, hash, files: 2, size: 3 };
+            let mut side = compared_run("eu", &[("load", 1, "")]);
+            let output = ArtifactTree { base: "out".into(), tree, is_stored: true }.to_output(hash);
+            side.steps.get_mut("load").unwrap().outputs = vec![(output.key, output.value)];
+            let data = DataRef::Dir { name: "raw".into(), tree }.to_value();
+            side.record.initial_parameters = vec![("data".into(), data)];
+            side
+        };
+        assert_eq!(compare(&side(1, 7), &side(2, 7)), RunComparison::default());
+        let comparison = compare(&side(1, 7), &side(2, 8));
+        assert_eq!(comparison.inputs[0].name, "parameter data");
+        assert_eq!(comparison.steps[0].1[0].name, "file out/");
+        let content = |root, hash| by_content(&side(root, hash).record.initial_parameters[0].1);
+        assert!(content(1, 7) == content(2, 7) && content(1, 7) != content(1, 8));
     }
 
     #[test]

@@ -2,10 +2,13 @@
 
 use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
+use crate::artifact::Artifact;
+use crate::data::{self, DataRef, TreeRef, display_path};
 use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
 use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
+use crate::value::Value;
 
 /// The spelling in Magnus's run logs, extended for states that they lack.
 pub fn run_status(status: RunStatus) -> &'static str {
@@ -269,6 +272,51 @@ pub fn format_bytes(bytes: u64) -> String {
     }
 }
 
+/// `20,000 files, 200.0 MB`
+pub fn format_tree(tree: &TreeRef) -> String {
+    let mut count = tree.files.to_string();
+    for at in (1..count.len()).rev().skip(2).step_by(3) {
+        count.insert(at, ',');
+    }
+    let noun = if tree.files == 1 { "file" } else { "files" };
+    format!("{count} {noun}, {}", format_bytes(tree.size))
+}
+
+/// `model.bin`, or `images/` for a tree.
+pub fn artifact_name(artifact: &Artifact) -> String {
+    match artifact {
+        Artifact::File(file) => file.path.to_string(),
+        Artifact::Tree(tree) if tree.base.is_empty() => "./".to_owned(),
+        Artifact::Tree(tree) => format!("{}/", tree.base),
+    }
+}
+
+/// `model.bin (4.1 kB)`, or `images/ (20,000 files, 200.0 MB)`.
+pub fn format_artifact(artifact: &Artifact) -> String {
+    let size = match artifact {
+        Artifact::File(file) => format_bytes(file.size),
+        Artifact::Tree(tree) => format_tree(&tree.tree),
+    };
+    format!("{} ({size})", artifact_name(artifact))
+}
+
+/// `raw/ (20,000 files, 200.0 MB, 3fa2c1d0)`, `a.csv (4.1 kB, 3fa2c1d0)`, `numpy.ndarray (400.0 MB)`
+pub fn format_data(reference: &DataRef) -> String {
+    let (size, hash) = (format_bytes(reference.size()), reference.hash());
+    match reference {
+        DataRef::File { name, .. } => format!("{} ({size}, {hash:.8})", display_path(name)),
+        DataRef::Dir { name, tree } => {
+            format!("{}/ ({}, {hash:.8})", display_path(name), format_tree(tree))
+        }
+        DataRef::Object { type_name, .. } => format!("{type_name} ({size})"),
+    }
+}
+
+/// A value with a description in place of each reference to data.
+pub fn describe_references(value: &Value) -> Value {
+    data::replace_references(value, |reference| Some(Value::text(&format_data(reference))))
+}
+
 /// Describes how much of an attempt's output is missing; empty if it is complete.
 pub fn missing_output(attempt: &AttemptRecord) -> String {
     match attempt.log {
@@ -287,6 +335,19 @@ mod tests {
     fn sizes_are_human_readable() {
         let formatted = [1, 999, 1_000, 32_949_999, 2_500_000_000].map(format_bytes);
         assert_eq!(formatted, ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]);
+    }
+
+    #[test]
+    fn references_to_data_are_described() {
+        let hash = crate::ids::Digest([0xab; 32]);
+        let dir = |files| {
+            let tree = TreeRef { root: Default::default(), hash, files, size: 2_000 };
+            describe_references(&DataRef::Dir { name: "raw".into(), tree }.to_value()).unquoted()
+        };
+        assert_eq!(dir(1), "raw/ (1 file, 2.0 kB, abababab)");
+        assert_eq!(dir(999), "raw/ (999 files, 2.0 kB, abababab)");
+        assert_eq!(dir(1_000), "raw/ (1,000 files, 2.0 kB, abababab)");
+        assert_eq!(dir(12_345_678), "raw/ (12,345,678 files, 2.0 kB, abababab)");
     }
 
     #[test]

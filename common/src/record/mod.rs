@@ -2,6 +2,7 @@
 
 mod approval;
 pub mod archive_format;
+pub mod artifacts;
 pub mod compare;
 pub mod display;
 pub mod eta;

@@ -3,16 +3,20 @@
 //! Garbage collection, export and transfers all follow references with this module, so that they
 //! agree on what a run needs.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
 use dagmar_common::data::{self, DataRef, FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
+use dagmar_common::limits::VALUES_BYTES_MAX;
 use dagmar_common::value::Value;
 
-use crate::{BlobSource, tree};
+use crate::{BlobSource, regular_file, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobUse {
@@ -56,16 +60,27 @@ impl BlobUse {
     }
 }
 
-/// Follows references. Each tree and each large value is read once, however often it occurs.
+/// Follows references. Each part of a listing and each large value is read once, however often it occurs.
 pub struct References<'a> {
     source: &'a dyn BlobSource,
     visit: &'a mut dyn FnMut(BlobUse),
-    followed: HashSet<Digest>,
+    // Two sets, or a submitter could hide the files of a tree by claiming its listing as a value.
+    followed_nodes: HashSet<Digest>,
+    followed_values: HashSet<Digest>,
 }
 
 impl<'a> References<'a> {
     pub fn new(source: &'a dyn BlobSource, visit: &'a mut dyn FnMut(BlobUse)) -> Self {
-        References { source, visit, followed: HashSet::new() }
+        References {
+            source,
+            visit,
+            followed_nodes: HashSet::new(),
+            followed_values: HashSet::new(),
+        }
+    }
+
+    pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
+        values.iter().try_for_each(|(key, value)| self.value(key, value))
     }
 
     /// Visits what a parameter or an output refers to.
@@ -78,11 +93,20 @@ impl<'a> References<'a> {
         Ok(())
     }
 
+    /// Visits the listing of a tree and its files. A lost part of the listing hides only its own.
     pub fn tree(&mut self, root: Digest) -> Result<(), Error> {
-        if !self.followed.insert(root) {
-            return Ok(());
+        let mut pending = vec![root];
+        while let Some(node) = pending.pop() {
+            if self.followed_nodes.insert(node) {
+                (self.visit)(BlobUse::Whole(node));
+                let followed = tree::visit_node(self.source, node, self.visit).and_then(|below| {
+                    pending.extend(&below);
+                    self.source.prefetch(&below)
+                });
+                ignore_unreachable(followed)?;
+            }
         }
-        ignore_unreachable(tree::visit_blobs(self.source, root, self.visit))
+        Ok(())
     }
 
     fn file(&mut self, content: &FileContent) {
@@ -93,15 +117,23 @@ impl<'a> References<'a> {
     fn nested(&mut self, value: &Value) -> Result<(), Error> {
         let mut pending = self.direct(value)?;
         while let Some(blob) = pending.pop() {
-            if self.followed.insert(blob) {
+            if self.followed_values.insert(blob) {
                 (self.visit)(BlobUse::Whole(blob));
-                let followed = self.source.read_blob(blob).and_then(|text| {
-                    self.direct(&Value::from_raw_json(String::from_utf8_lossy(&text)))
-                });
+                let followed = self.large_value(blob).and_then(|value| self.direct(&value));
                 ignore_unreachable(followed.map(|inner| pending.extend(inner)))?;
             }
         }
         Ok(())
+    }
+
+    fn large_value(&self, blob: Digest) -> Result<Value, Error> {
+        match regular_file::read(self.source.open_blob(blob)?, VALUES_BYTES_MAX as u64) {
+            Ok(text) => Ok(Value::from_raw_json(String::from_utf8_lossy(&text))),
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+                Err(Error::new(Code::BadProject, format!("blob {blob} is too large for a value")))
+            }
+            Err(error) => Err(Error::storage("read", Path::new(&blob.to_string()), &error)),
+        }
     }
 
     /// Visits the data in a value, and returns its large values.
@@ -123,5 +155,187 @@ fn ignore_unreachable(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(()),
         result => result,
+    }
+}
+
+/// Returns those of some blobs that a store does not have.
+pub type FindMissing<'a> = &'a dyn Fn(&[Digest]) -> Result<HashSet<Digest>, Error>;
+
+/// The uses of blobs by some references, for callers that copy, check or delete these blobs.
+#[derive(Debug, Default)]
+pub struct BlobUses {
+    whole: BTreeSet<Digest>,
+    packs: BTreeMap<Pack, BTreeSet<PackMember>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PackMember {
+    offset: u32,
+    size: u64,
+    hash: Digest,
+}
+
+impl BlobUses {
+    /// The uses that `follow` visits.
+    pub fn collect(
+        source: &dyn BlobSource,
+        follow: impl FnOnce(&mut References<'_>) -> Result<(), Error>,
+    ) -> Result<BlobUses, Error> {
+        let mut uses = BlobUses::default();
+        follow(&mut References::new(source, &mut |used| uses.insert(used)))?;
+        Ok(uses)
+    }
+
+    pub fn insert(&mut self, used: BlobUse) {
+        match used {
+            BlobUse::Whole(blob) => self.whole.insert(blob),
+            BlobUse::Member { pack, offset, hash, size } => {
+                self.packs.entry(pack).or_default().insert(PackMember { offset, size, hash })
+            }
+        };
+    }
+
+    /// Keeps the uses of the blobs and packs that `is_kept` accepts.
+    pub fn retain(&mut self, mut is_kept: impl FnMut(Digest) -> bool) {
+        self.whole.retain(|blob| is_kept(*blob));
+        self.packs.retain(|pack, _| is_kept(pack.blob));
+    }
+
+    /// The blobs that nothing else can stand in for.
+    pub fn whole(&self) -> impl Iterator<Item = Digest> {
+        self.whole.iter().copied()
+    }
+
+    pub fn packs(&self) -> impl Iterator<Item = Digest> {
+        self.packs.keys().map(|pack| pack.blob)
+    }
+
+    /// The blobs to copy from a store: each pack that it has, and the used files of the others.
+    pub fn resolve(&self, has_pack: impl Fn(Digest) -> bool) -> BTreeSet<Digest> {
+        let mut blobs = self.whole.clone();
+        for (pack, members) in &self.packs {
+            if has_pack(pack.blob) {
+                blobs.insert(pack.blob);
+            } else {
+                blobs.extend(members.iter().map(|member| member.hash));
+            }
+        }
+        blobs
+    }
+
+    /// The blobs and packs whose uses a store cannot satisfy.
+    pub fn unsatisfied(&self, find_missing: FindMissing<'_>) -> Result<HashSet<Digest>, Error> {
+        let mut missing = find_missing(&Vec::from_iter(self.whole().chain(self.packs())))?;
+        let mut replaced = Vec::new();
+        for (pack, members) in self.unpacked(|pack| missing.contains(&pack), find_missing)? {
+            if !self.whole.contains(&pack) && find_missing(&members)?.is_empty() {
+                replaced.push(pack);
+            }
+        }
+        replaced.iter().for_each(|pack| _ = missing.remove(pack));
+        Ok(missing)
+    }
+
+    /// The blobs that a store may hold for these uses.
+    pub fn footprint(&self, find_missing: FindMissing<'_>) -> Result<Vec<Digest>, Error> {
+        let unpacked = self.unpacked(|_| true, find_missing)?;
+        let members = unpacked.into_iter().flat_map(|(_, members)| members);
+        Ok(self.whole().chain(self.packs()).chain(members).collect())
+    }
+
+    /// The selected packs whose files a store has as blobs of their own, each with those files.
+    /// They arrive together, so the first one tells, and a million files need no million queries.
+    fn unpacked(
+        &self,
+        is_selected: impl Fn(Digest) -> bool,
+        find_missing: FindMissing<'_>,
+    ) -> Result<Vec<(Digest, Vec<Digest>)>, Error> {
+        let selected = || self.packs.iter().filter(|(pack, _)| is_selected(pack.blob));
+        let first = |members: &BTreeSet<PackMember>| members.first().map(|member| member.hash);
+        let probes: Vec<Digest> = selected().filter_map(|(_, members)| first(members)).collect();
+        if probes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let missing = find_missing(&probes)?;
+        let unpacked = selected()
+            .filter(|(_, members)| first(members).is_some_and(|it| !missing.contains(&it)))
+            .map(|(pack, members)| (pack.blob, members.iter().map(|it| it.hash).collect()));
+        Ok(unpacked.collect())
+    }
+
+    /// Divides the uses so that a copy has no byte besides the used ones: into blobs to copy as they
+    /// are, and files to extract. Those are in packs that hold other files too, or that are absent.
+    pub fn without_other_files(
+        self,
+        has_pack: impl Fn(Digest) -> bool,
+    ) -> (BTreeSet<Digest>, impl Iterator<Item = FileContent>) {
+        let BlobUses { whole: mut blobs, mut packs } = self;
+        packs.retain(|pack, members| {
+            let end = members.iter().try_fold(0, |end: u64, member| {
+                let start = u64::from(member.offset);
+                (start <= end).then(|| end.max(start.saturating_add(member.size)))
+            });
+            let is_copied = end == Some(pack.size.into()) && has_pack(pack.blob);
+            blobs.extend(is_copied.then_some(pack.blob));
+            !is_copied
+        });
+        let files = packs.into_iter().flat_map(|(pack, members)| {
+            let pack = Arc::new(pack);
+            members.into_iter().map(move |PackMember { offset, size, hash }| {
+                let location = FileLocation::Packed { pack: pack.clone(), offset };
+                FileContent { hash, size, is_executable: false, location }
+            })
+        });
+        (blobs, files)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PACK: Digest = Digest([9; 32]);
+    const FILES: [Digest; 3] = [Digest([0; 32]), Digest([1; 32]), Digest([2; 32])];
+
+    /// Uses some of the three files of a pack.
+    fn uses(indices: &[u32]) -> BlobUses {
+        let (mut uses, pack) = (BlobUses::default(), Pack { blob: PACK, size: 30 });
+        for index in indices {
+            let hash = FILES[*index as usize];
+            uses.insert(BlobUse::Member { pack, offset: index * 10, hash, size: 10 });
+        }
+        uses
+    }
+
+    fn store_with(held: &[Digest]) -> impl Fn(&[Digest]) -> Result<HashSet<Digest>, Error> {
+        move |blobs| Ok(blobs.iter().copied().filter(|blob| !held.contains(blob)).collect())
+    }
+
+    #[test]
+    fn a_pack_or_all_of_its_used_files_satisfy_a_use() {
+        let is_satisfied =
+            |held: &[Digest]| uses(&[0, 2]).unsatisfied(&store_with(held)).unwrap().is_empty();
+        assert!(is_satisfied(&[PACK]) && is_satisfied(&[FILES[0], FILES[2]]));
+        assert!(!is_satisfied(&[]) && !is_satisfied(&FILES[..2]) && !is_satisfied(&FILES[1..]));
+    }
+
+    #[test]
+    fn a_footprint_has_packed_files_only_if_they_are_blobs() {
+        let footprint = |held: &[Digest]| uses(&[0, 1]).footprint(&store_with(held)).unwrap();
+        assert_eq!(footprint(&[PACK]), [PACK]);
+        assert_eq!(footprint(&FILES), [PACK, FILES[0], FILES[1]]);
+    }
+
+    #[test]
+    fn only_a_pack_without_other_files_is_copied() {
+        let divide = |indices: &[u32], has_pack: bool| {
+            let (blobs, files) = uses(indices).without_other_files(|_| has_pack);
+            (blobs.contains(&PACK), files.count())
+        };
+        assert_eq!(divide(&[2, 0, 1, 1], true), (true, 0));
+        assert_eq!(divide(&[0, 1, 2], false), (false, 3));
+        for indices in [[0, 1], [0, 2], [1, 2]] {
+            assert_eq!(divide(&indices, true), (false, 2));
+        }
     }
 }

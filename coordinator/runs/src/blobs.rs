@@ -1,18 +1,18 @@
-//! The blobs that a run references: artifacts, code snapshots, checkpoints and large values.
+//! The blobs that a run references: artifacts, data in parameters, code snapshots and large values.
 
+use std::collections::HashSet;
+use std::fs::File;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use dagmar_api::{RunLog, RunLogEntries};
+use dagmar_api::{RunLog, RunService};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::large_value;
-use dagmar_common::record::{NodeRecord, RunLogEntry};
-use dagmar_common::value::Value;
-use dagmar_storage::references::{BlobUse, References};
+use dagmar_common::record::{NodeRecord, RunLogEntry, Submission};
+use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::{BlobSource, BlobStore, CodeManifest, InputFingerprints};
 
-use crate::code_snapshots;
+use crate::{Retention, code_snapshots};
 
 /// Copies the blobs that `into` does not have.
 pub(crate) fn copy_missing(
@@ -36,49 +36,102 @@ fn display_name(blob: Digest) -> PathBuf {
     blob.to_string().into()
 }
 
-/// Visits every blob that a run references, some of them more than once. `read` returns the
-/// content of one.
-pub fn visit_run(
-    run_log: RunLog,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
-    visit: &mut dyn FnMut(Digest),
-) -> Result<(), Error> {
-    let record = &run_log.record;
-    visit_values(&record.initial_parameters, visit);
-    visit_values(&record.final_parameters, visit);
-    let context = &record.context;
-    for manifest in
-        code_snapshots::all_snapshots(context).into_iter().chain(context.exported_snapshot)
-    {
-        visit_snapshot(manifest, read, visit)?;
+/// Those of these blobs that a backend does not have.
+pub(crate) fn missing(
+    backend: &impl Retention,
+    blobs: &[Digest],
+) -> Result<HashSet<Digest>, Error> {
+    let mut missing: HashSet<Digest> = blobs.iter().copied().collect();
+    for (blob, _) in backend.blob_sizes(blobs)? {
+        missing.remove(&blob);
     }
-    visit_steps(run_log.entries, visit)
+    Ok(missing)
 }
 
-/// Visits the listing of a checkpoint, and its files.
-pub fn visit_checkpoint(
-    listing: Digest,
-    store: &dyn BlobSource,
-    visit: &mut dyn FnMut(Digest),
-) -> Result<(), Error> {
-    References::new(store, &mut |used: BlobUse| used.candidates().for_each(&mut *visit))
-        .tree(listing)
-}
-
-/// Visits the manifest of a code snapshot, and its files.
-pub fn visit_snapshot(
-    manifest: Digest,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
-    visit: &mut dyn FnMut(Digest),
-) -> Result<(), Error> {
-    visit(manifest);
-    match read(manifest) {
-        Ok(text) => CodeManifest::decode(&text)?.blobs().into_iter().for_each(visit),
-        // Without the manifest, its files are unreachable.
-        Err(error) if error.code == Code::NotFound => {}
-        Err(error) => return Err(error),
+/// Follows everything that one generation of a run references, apart from its checkpoints.
+pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<(), Error> {
+    let record = &run_log.record;
+    references.values(&record.initial_parameters)?;
+    references.values(&record.final_parameters)?;
+    follow_snapshots(references, &record.context)?;
+    record.context.exported_snapshot.into_iter().try_for_each(|root| references.tree(root))?;
+    for entry in run_log.entries {
+        match entry? {
+            RunLogEntry::Node(node) => follow_step(references, &node)?,
+            RunLogEntry::Repeated(folded) => {
+                folded.nodes.iter().try_for_each(|node| follow_step(references, node))?;
+            }
+            RunLogEntry::Frame(_) => {}
+        }
     }
     Ok(())
+}
+
+/// Follows what a run needs when it starts.
+pub fn follow_submission(
+    references: &mut References<'_>,
+    submission: &Submission,
+) -> Result<(), Error> {
+    references.values(&submission.parameters)?;
+    follow_snapshots(references, &submission.context)
+}
+
+fn follow_snapshots(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
+    code_snapshots::all_snapshots(context).into_iter().try_for_each(|root| references.tree(root))
+}
+
+/// The inputs count too: those of a kept step may come from a step that has run again since.
+fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
+    references.values(&node.outputs)?;
+    node.attempts.iter().try_for_each(|attempt| references.values(&attempt.parameters))
+}
+
+/// Copies the blobs that `follow` reaches into a store. `fetch` copies some from their origin.
+pub fn download(
+    into: &BlobStore,
+    fetch: &dyn Fn(&[Digest]) -> Result<(), Error>,
+    follow: &dyn Fn(&mut References<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    // Listings and large values name further blobs, so each round fetches one more level.
+    let mut requested = HashSet::new();
+    let uses = loop {
+        let uses = BlobUses::collect(into, follow)?;
+        let new = uses.whole().filter(|blob| requested.insert(*blob) && !into.contains(*blob));
+        match Vec::from_iter(new) {
+            new if new.is_empty() => break uses,
+            new => fetch(&new)?,
+        }
+    };
+    let fetch_if_present = |packs: &[Digest]| match fetch(packs) {
+        Err(error) if error.code == Code::NotFound => Ok(false),
+        fetched => fetched.map(|()| true),
+    };
+    let packs: Vec<Digest> = uses.packs().collect();
+    if packs.is_empty() || fetch_if_present(&packs)? {
+        return Ok(());
+    }
+    // The origin may have the files of a pack as blobs of their own.
+    for pack in packs {
+        fetch_if_present(&[pack])?;
+    }
+    fetch(&Vec::from_iter(uses.resolve(|pack| into.contains(pack))))
+}
+
+/// The blobs of a service, which are downloaded when they are read.
+pub(crate) struct ServiceBlobs<'a> {
+    pub service: &'a dyn RunService,
+    pub cache: &'a BlobStore,
+}
+
+impl BlobSource for ServiceBlobs<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.prefetch(&[blob])?;
+        self.cache.read(blob)
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.service.download_blobs(blobs, self.cache)
+    }
 }
 
 /// The files of a code snapshot; None if steps run in place.
@@ -91,65 +144,100 @@ pub fn snapshot_fingerprints(
     snapshot.map(sources).transpose()
 }
 
-/// Visits the inputs and outputs of steps. The inputs of a single-step run come from another run.
-pub fn visit_steps(entries: RunLogEntries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
-    for entry in entries {
-        match entry? {
-            RunLogEntry::Node(node) => visit_step(&node, visit),
-            RunLogEntry::Repeated(folded) => {
-                folded.nodes.iter().for_each(|node| visit_step(node, visit));
-            }
-            RunLogEntry::Frame(_) => {}
-        }
-    }
-    Ok(())
-}
-
-fn visit_step(node: &NodeRecord, visit: &mut dyn FnMut(Digest)) {
-    visit_values(&node.outputs, visit);
-    node.attempts.iter().for_each(|attempt| visit_values(&attempt.parameters, visit));
-}
-
-fn visit_values(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
-    for (name, value) in values {
-        large_value::blobs_of(name, value).into_iter().for_each(&mut *visit);
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use dagmar_common::artifact::ArtifactFile;
+    use std::collections::BTreeSet;
+
+    use dagmar_common::artifact::ArtifactTree;
+    use dagmar_common::data::DataRef;
+    use dagmar_common::large_value;
     use dagmar_common::record::NodeStatus;
-    use dagmar_storage::{ManifestContent, ManifestEntry};
+    use dagmar_storage::tree::{BlobSink, PackSize, StoredTree, TreeWriter};
+    use tempfile::TempDir;
 
     use super::*;
     use crate::testing::{node, run_log_of};
 
-    #[test]
-    fn artifacts_snapshots_and_large_values_are_visited() {
-        let [file, text, source] = [1, 2, 3].map(|byte| Digest([byte; 32]));
-        let content = ManifestContent::File { blob: source, size: 1, is_executable: false };
-        let manifest = CodeManifest::new(vec![ManifestEntry { path: "a.py".into(), content }])
-            .unwrap()
-            .encode();
-        let snapshot = Digest::of(&manifest);
+    fn open_store() -> (TempDir, BlobStore) {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(&dir.path().join("store")).unwrap();
+        (dir, store)
+    }
 
-        let output = ArtifactFile {
-            path: "out.csv".into(),
-            blob: file,
-            size: 3,
-            is_executable: false,
-            is_stored: true,
-        };
-        let output = output.to_output();
+    /// Two files in one pack, each with its name as its content.
+    fn store_tree(store: &BlobStore, names: [&str; 2]) -> StoredTree {
+        let (dir, mut sink) = (TempDir::new().unwrap(), store.writer().unwrap());
+        let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
+        for name in names {
+            std::fs::write(dir.path().join(name), name).unwrap();
+            writer.add_file(name.into(), File::open(dir.path().join(name)).unwrap()).unwrap();
+        }
+        let stored = writer.finish(&mut |name| File::open(dir.path().join(name))).unwrap();
+        sink.commit().unwrap();
+        stored
+    }
+
+    fn store_text(store: &BlobStore, text: &str) -> Digest {
+        let (blob, mut sink) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        sink.put_bytes(blob, text.into()).unwrap();
+        sink.commit().unwrap();
+        blob
+    }
+
+    fn downloaded(
+        origin: &BlobStore,
+        follow: &dyn Fn(&mut References<'_>) -> Result<(), Error>,
+    ) -> Result<BTreeSet<Digest>, Code> {
+        let (_dir, copy) = open_store();
+        download(&copy, &|blobs| copy_missing(origin, blobs, &copy), follow)
+            .map_err(|error| error.code)?;
+        Ok(copy.list().unwrap().into_iter().collect())
+    }
+
+    #[test]
+    fn a_run_references_its_code_its_artifacts_and_the_data_in_its_large_values() {
+        let (_dir, store) = open_store();
+        let [code, put, data] =
+            [["a", "b"], ["c", "d"], ["e", "f"]].map(|it| store_tree(&store, it));
+        let dir = DataRef::Dir { name: "raw".into(), tree: data.reference }.to_value();
+        let list = store_text(&store, &format!("[{}]", dir.raw_json()));
+        let expected = store.list().unwrap().into_iter().collect();
+        store_text(&store, "of another run");
+
+        let artifact = ArtifactTree { base: "out".into(), tree: put.reference, is_stored: true };
+        let output = artifact.to_output(put.tree.paths_hash());
         let mut step = node("step", NodeStatus::Succeeded);
         step.outputs =
-            vec![(output.key, output.value), ("x".into(), large_value::reference(text, 9))];
-        let mut run_log = run_log_of(vec![RunLogEntry::Node(step)]);
-        run_log.record.context.code_snapshot = Some(snapshot);
+            vec![(output.key, output.value), ("x".into(), large_value::reference(list, 9))];
+        let blobs = downloaded(&store, &|references| {
+            let mut run_log = run_log_of(vec![RunLogEntry::Node(step.clone())]);
+            run_log.record.context.code_snapshot = Some(code.reference.root);
+            follow_run(references, run_log)
+        });
+        assert_eq!(blobs, Ok(expected));
+    }
 
-        let (mut visited, read) = (Vec::new(), |_| Ok(manifest.clone()));
-        visit_run(run_log, &read, &mut |blob| visited.push(blob)).unwrap();
-        assert_eq!(visited, [snapshot, source, file, text]);
+    #[test]
+    fn the_files_of_an_absent_pack_are_downloaded_on_their_own() {
+        let (_dir, store) = open_store();
+        let stored = store_tree(&store, ["a", "b"]);
+        let root = stored.reference.root;
+        store.remove(&Vec::from_iter(stored.tree.content_blobs())).unwrap();
+        let first = store_text(&store, "a");
+        assert_eq!(downloaded(&store, &|it| it.tree(root)), Err(Code::NotFound));
+        let second = store_text(&store, "b");
+        assert_eq!(downloaded(&store, &|it| it.tree(root)), Ok([root, first, second].into()));
+    }
+
+    #[test]
+    fn claiming_a_listing_as_a_value_does_not_hide_its_files() {
+        let (_dir, store) = open_store();
+        let stored = store_tree(&store, ["a", "b"]);
+        let claim = large_value::reference(stored.reference.root, 1);
+        let blobs = downloaded(&store, &|references| {
+            references.value("x", &claim)?;
+            references.tree(stored.reference.root)
+        });
+        assert_eq!(blobs, Ok(stored.blobs.clone()));
     }
 }

@@ -1,7 +1,7 @@
 //! The code snapshots of a run. After a retry with changed code it has several, because kept steps
 //! ran in the earlier ones.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_api::RunLog;
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
@@ -11,12 +11,12 @@ use dagmar_common::record::RunRecord;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_storage::references::BlobUses;
 use dagmar_storage::{BlobSource, InputFingerprints};
 
 use crate::RunBackend;
 use crate::archive::Archive;
 use crate::blobs;
-use crate::retry::plan::missing_blobs;
 use crate::steps::for_each_step;
 
 /// How many steps can have a snapshot of their own. With more, all get the last one.
@@ -46,11 +46,8 @@ pub fn use_recorded(
         return Ok(());
     }
     let is_complete = |snapshot| {
-        let mut digests = HashSet::new();
-        blobs::visit_snapshot(snapshot, &|blob| backend.read_blob(blob), &mut |blob| {
-            _ = digests.insert(blob)
-        })?;
-        Ok::<_, Error>(missing_blobs(backend, digests)?.is_empty())
+        let uses = BlobUses::collect(backend, |references| references.tree(snapshot))?;
+        Ok::<_, Error>(uses.unsatisfied(&|digests| blobs::missing(backend, digests))?.is_empty())
     };
     for snapshot in all_snapshots(context) {
         if !is_complete(snapshot)? {

@@ -1,14 +1,20 @@
 //! Comparison of two runs: the steps whose results differ, and the likely causes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use dagmar_api::{RunAccess, RunLog};
+use dagmar_api::{RunAccess, RunLog, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{ComparedRun, Difference, PACKAGES_PREFIX, compare};
+use dagmar_common::record::compare::{
+    ComparedRun, Difference, Outputs, PACKAGES_PREFIX, compare, compare_outputs,
+};
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
+use dagmar_storage::tree::StoreLister;
+use dagmar_storage::{BlobStore, files};
 
+use crate::blobs::ServiceBlobs;
 use crate::inputs::InputFiles;
 use crate::steps::for_each_step;
 use crate::{RunBackend, Runs, images};
@@ -26,7 +32,7 @@ pub(crate) fn diff(
 ) -> Result<v1::DiffRunsResponse, Error> {
     let load = |run: &str| load_side(runs.run_log(&check_run_id(run)?)?);
     let (left, right) = (load(&request.left_run_id)?, load(&request.right_run_id)?);
-    let comparison = compare(&left, &right);
+    let comparison = compare(&left, &right, &StoreLister::new(&runs.0))?;
     let mut causes = comparison.inputs;
     if let Some((first, _)) = comparison.steps.first() {
         InputFiles::of_backend(&runs.0)?.add_causes([&left, &right], first, &mut causes)?;
@@ -47,6 +53,16 @@ pub(crate) fn diff(
         steps: steps.collect(),
         omitted_step_count,
     })
+}
+
+/// Compares all outputs of two runs of a service, on the side of its client.
+pub fn outputs(
+    service: &dyn RunService,
+    [left, right]: &[ComparedRun; 2],
+) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
+    let temp = files::private_temp_dir()?;
+    let listings = ServiceBlobs { service, cache: &BlobStore::open(temp.path())? };
+    compare_outputs(left, right, &StoreLister::new(&listings))
 }
 
 /// Breaks a difference between two Python environments down into packages, if the backend

@@ -1,5 +1,6 @@
 //! Garbage collection of the blobs that nothing references: mark and sweep, with a grace period.
 
+use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
 
 use dagmar_common::error::{Code, Error};
@@ -10,6 +11,7 @@ use dagmar_daemon::clock;
 use dagmar_proto::convert::{duration, span};
 use dagmar_proto::v1;
 use dagmar_storage::REUPLOAD_AFTER;
+use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
 use crate::{RunBackend, blobs};
@@ -29,7 +31,8 @@ pub(crate) fn collect(
             .with_detail("its files would appear to be unreferenced")
             .with_help("dagmar ls --all    lists the runs that cannot be read"));
     }
-    // A live run references a blob only after the step that stored it has ended.
+    // A live run references a blob only after the step that stored it has ended. A step that reuses
+    // a pack of another run renews it, like a blob that it stores again.
     let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
     let extra_grace = if backend.has_shared_store() && needed_since < now {
         Span::from(REUPLOAD_AFTER)
@@ -40,12 +43,14 @@ pub(crate) fn collect(
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
     // Only another coordinator may know which checkpoint of a step is the current one.
-    for run in &runs {
-        if garbage.is_empty() {
-            break;
-        }
-        for listing in backend.checkpoints_of(&run.run_id)? {
-            blobs::visit_checkpoint(listing, backend, &mut |blob| _ = garbage.remove(&blob))?;
+    if !garbage.is_empty() {
+        let mut mark = |used: BlobUse| used.candidates().for_each(|blob| _ = garbage.remove(&blob));
+        let mut references = References::new(backend, &mut mark);
+        for run in &runs {
+            backend
+                .checkpoints_of(&run.run_id)?
+                .into_iter()
+                .try_for_each(|it| references.tree(it))?;
         }
     }
     let garbage = Vec::from_iter(garbage);
@@ -67,27 +72,30 @@ pub(crate) fn collect(
 /// run cannot be read.
 pub fn unreferenced(
     backend: &impl RunBackend,
-    mut candidates: HashSet<Digest>,
+    candidates: HashSet<Digest>,
     removed: &BTreeSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
-    let history = &backend.history()?;
-    let read = |blob| backend.read_blob(blob);
+    let (history, candidates) = (&backend.history()?, RefCell::new(candidates));
+    let mut mark = |used: BlobUse| {
+        used.candidates().for_each(|blob| _ = candidates.borrow_mut().remove(&blob));
+    };
+    // One for all runs, which share most of their listings.
+    let mut references = References::new(backend, &mut mark);
     for run in backend.all_runs()?.iter().filter(|run| !removed.contains(&run.run_id)) {
-        if candidates.is_empty() {
-            return Ok(candidates);
+        if candidates.borrow().is_empty() {
+            return Ok(HashSet::new());
         }
-        let mark = &mut |blob| _ = candidates.remove(&blob);
         let current = backend.with_run(&run.run_id, |access| access.run_log(&run.run_id))?;
         let generation = current.record.generation;
-        blobs::visit_run(current, &read, mark)?;
+        blobs::follow_run(&mut references, current)?;
         for archive in Archive::all_generations(history, &run.run_id)? {
             if archive.manifest.record.generation != generation {
-                blobs::visit_run(archive.run_log()?, &read, mark)?;
+                blobs::follow_run(&mut references, archive.run_log()?)?;
             }
         }
     }
-    backend.visit_roots(removed, &mut |blob| _ = candidates.remove(&blob))?;
-    Ok(candidates)
+    backend.follow_roots(removed, &mut references)?;
+    Ok(candidates.take())
 }
 
 /// When the oldest run that has not ended was submitted.

@@ -6,6 +6,7 @@ use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::display::describe_references;
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
@@ -43,8 +44,8 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
         v1::MetricSeries { step: format_step_path(&step), name, points }
     });
     let parameters = record.initial_parameters.iter();
-    let parameters =
-        parameters.map(|(name, value)| (name.to_string(), value.raw_json().to_owned()));
+    let parameters = parameters
+        .map(|(name, value)| (name.to_string(), describe_references(value).raw_json().to_owned()));
     Ok(v1::GetMetricsResponse { parameters_json: parameters.collect(), metrics: metrics.collect() })
 }
 

@@ -11,7 +11,7 @@ use dagmar_proto::v1;
 
 use crate::archive::Archive;
 use crate::gc::{oldest_live_submission, unreferenced};
-use crate::{RunBackend, RunFootprint, RunHistory, blobs};
+use crate::{RunBackend, RunFootprint, RunHistory};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
 const SCANS_MAX: u32 = 3;
@@ -71,9 +71,7 @@ pub fn add_footprint(
     run: &RunId,
     footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
-    for listing in backend.checkpoints_of(run)? {
-        blobs::visit_checkpoint(listing, backend, &mut |blob| _ = footprint.blobs.insert(blob))?;
-    }
+    footprint.add_trees(backend.checkpoints_of(run)?, backend)?;
     let archives = Archive::all_generations(history, run)?;
     archives
         .iter()

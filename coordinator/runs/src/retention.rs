@@ -1,6 +1,5 @@
 //! What removal and garbage collection need from a backend.
 
-use dagmar_storage::BlobSource;
 use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
 
@@ -9,6 +8,8 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
+use dagmar_storage::BlobSource;
+use dagmar_storage::references::{BlobUses, References};
 
 use crate::blobs;
 use crate::steps::for_each_step;
@@ -34,12 +35,12 @@ pub trait Retention {
     /// The listings of all checkpoints that a run has ever had.
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error>;
 
-    /// Visits the blobs that must be kept although no run log references them: those of schedules,
+    /// Follows what must be kept although no run log references them: the inputs of schedules,
     /// and the current checkpoints of all runs except the `removed` ones.
-    fn visit_roots(
+    fn follow_roots(
         &self,
         removed: &BTreeSet<RunId>,
-        visit: &mut dyn FnMut(Digest),
+        references: &mut References<'_>,
     ) -> Result<(), Error>;
 
     /// Whether the blobs are in a shared store, which does not record every use of a blob.
@@ -94,15 +95,13 @@ impl RunFootprint {
         &mut self,
         run_log: RunLog,
         entries: RunLogEntries,
-        store: &dyn BlobSource,
+        backend: &(impl BlobSource + Retention),
     ) -> Result<(), Error> {
         let start = run_log.record.submitted_at;
         let end = run_log.record.ended_at.unwrap_or(start);
         let (first, last) = self.period.unwrap_or((start, end));
         self.period = Some((first.min(start), last.max(end)));
-        blobs::visit_run(run_log, &|blob| store.read_blob(blob), &mut |blob| {
-            _ = self.blobs.insert(blob)
-        })?;
+        self.add_blobs(backend, |references| blobs::follow_run(references, run_log))?;
         for_each_step(entries, |step| {
             for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
                 if self.attempts.insert(log.fence) {
@@ -111,5 +110,27 @@ impl RunFootprint {
             }
             Ok(())
         })
+    }
+
+    pub fn add_trees(
+        &mut self,
+        roots: impl IntoIterator<Item = Digest>,
+        backend: &(impl BlobSource + Retention),
+    ) -> Result<(), Error> {
+        self.add_blobs(backend, |references| {
+            roots.into_iter().try_for_each(|root| references.tree(root))
+        })
+    }
+
+    /// After an error it still adds what `follow` has reached, since damaged runs are removed too.
+    fn add_blobs(
+        &mut self,
+        backend: &(impl BlobSource + Retention),
+        follow: impl FnOnce(&mut References<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut uses = BlobUses::default();
+        let followed = follow(&mut References::new(backend, &mut |used| uses.insert(used)));
+        self.blobs.extend(uses.footprint(&|digests| blobs::missing(backend, digests))?);
+        followed
     }
 }

@@ -1,4 +1,4 @@
-//! The run log as a stream of JSON text, in constant memory.
+//! The run log as a stream of JSON text.
 
 use std::io::{self, Write};
 
@@ -11,6 +11,10 @@ use dagmar_common::step_path::parse_step_path;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_proto::v1;
+use dagmar_storage::BlobSource;
+use dagmar_storage::tree::StoreLister;
+
+use crate::{RunBackend, Runs};
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Chunks that wait for a slow reader before the writing thread blocks.
@@ -18,7 +22,7 @@ const CHUNKS_MAX: usize = 4;
 
 /// Writes the document on a thread that ends when the iterator is dropped.
 pub(crate) fn stream(
-    runs: &dyn RunAccess,
+    runs: &Runs<impl RunBackend>,
     request: v1::GetRunLogRequest,
 ) -> Result<JsonChunks, Error> {
     let v1::GetRunLogRequest { run_id, path, attempt } = request;
@@ -26,11 +30,11 @@ pub(crate) fn stream(
     let path = parse_step_path(&path)?;
     let filter =
         StepFilter::new((!path.is_empty()).then_some(path), (attempt > 0).then_some(attempt));
-    let run_log = runs.run_log(&run)?;
+    let (run_log, backend) = (runs.run_log(&run)?, runs.0.clone());
     let (sender, receiver) = bounded(CHUNKS_MAX);
     spawn_thread("run-log-json", move || {
         let mut out = Chunker { buffer: Vec::new(), sender };
-        let result = isolated(|| write(&mut out, run_log, filter));
+        let result = isolated(|| write(&mut out, run_log, filter, &backend));
         // The last chunk is withheld after an error, so that the document is never well-formed.
         let last = result.map(|()| out.take_text());
         let _ = out.sender.send(last);
@@ -38,7 +42,12 @@ pub(crate) fn stream(
     Ok(Box::new(receiver.into_iter()))
 }
 
-fn write(out: &mut Chunker, run_log: RunLog, mut filter: StepFilter) -> Result<(), Error> {
+fn write(
+    out: &mut Chunker,
+    run_log: RunLog,
+    mut filter: StepFilter,
+    store: &dyn BlobSource,
+) -> Result<(), Error> {
     let graph = run_log.decode_graph()?;
     let record = &run_log.record;
     let to_error = |error: io::Error| {
@@ -46,7 +55,8 @@ fn write(out: &mut Chunker, run_log: RunLog, mut filter: StepFilter) -> Result<(
         Error::new(Code::Damaged, format!("cannot write the run log of {run}: {error}"))
     };
     let header = RunLogHeader { record, graph: &graph, code: &record.context.code_identities };
-    let mut writer = RunLogWriter::begin(out, header).map_err(to_error)?;
+    let lister = StoreLister::new(store);
+    let mut writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(to_error))?;
     }

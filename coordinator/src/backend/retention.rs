@@ -1,6 +1,5 @@
 //! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
 
-use dagmar_storage::BlobSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
@@ -15,7 +14,9 @@ use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::{add_footprint, not_ended_error};
-use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, gc};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, gc};
+use dagmar_storage::BlobSource;
+use dagmar_storage::references::References;
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
@@ -27,6 +28,10 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.blobs.open_file(blob)
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.blobs.prefetch(blobs)
     }
 }
 
@@ -74,18 +79,15 @@ impl Retention for ClusterBackend {
         self.blobs.all_checkpoints(run)
     }
 
-    fn visit_roots(
+    fn follow_roots(
         &self,
         removed: &BTreeSet<RunId>,
-        visit: &mut dyn FnMut(Digest),
+        references: &mut References<'_>,
     ) -> Result<(), Error> {
         for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
-            blobs::visit_checkpoint(listing, self, visit)?;
+            references.tree(listing)?;
         }
-        for snapshot in cron::code_snapshots(&self.live.handle)? {
-            blobs::visit_snapshot(snapshot, &|blob| self.read_blob(blob), visit)?;
-        }
-        Ok(())
+        cron::follow_schedules(&self.live.handle, references)
     }
 
     fn has_shared_store(&self) -> bool {
@@ -247,10 +249,7 @@ impl ClusterBackend {
         runs: &BTreeSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
-        for listing in self.blobs.current_checkpoints(|run| runs.contains(run)) {
-            blobs::visit_checkpoint(listing, self, &mut |blob| _ = footprint.blobs.insert(blob))?;
-        }
-        Ok(())
+        footprint.add_trees(self.blobs.current_checkpoints(|run| runs.contains(run)), self)
     }
 
     /// The status of a run that is in the state. Unlike a query, this also works in quarantine.

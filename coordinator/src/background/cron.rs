@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dagmar_api::RunService;
-use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
@@ -25,6 +24,8 @@ use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_proto::convert::submission;
 use dagmar_proto::v1;
+use dagmar_runs::blobs;
+use dagmar_storage::references::References;
 pub use history::{RECENT_MAX, ScheduleHistory};
 use prost::Message as _;
 
@@ -98,13 +99,18 @@ pub fn list_schedules(driver: &DriverHandle) -> Result<Vec<StoredSchedule>, Erro
     Ok(driver.read(list)?)
 }
 
-/// The code snapshots that schedules refer to.
-pub fn code_snapshots(driver: &DriverHandle) -> Result<Vec<Digest>, Error> {
-    let snapshot = |(_, encoded): StoredSchedule| {
-        let context = v1::Schedule::decode(&*encoded).ok()?.submission?.context;
-        RunContext::from_bytes(&context).ok()?.code_snapshot
+/// Follows the code snapshots and the parameters of all schedules.
+pub fn follow_schedules(
+    driver: &DriverHandle,
+    references: &mut References<'_>,
+) -> Result<(), Error> {
+    let template = |(_, encoded): StoredSchedule| {
+        let request = v1::Schedule::decode(&*encoded).ok()?.submission?;
+        // Each run gets a request id of its own when it is due.
+        submission(v1::SubmitRunRequest { request_id: vec![1; 16], ..request }).ok()
     };
-    Ok(list_schedules(driver)?.into_iter().filter_map(snapshot).collect())
+    let mut templates = list_schedules(driver)?.into_iter().filter_map(template);
+    templates.try_for_each(|template| blobs::follow_submission(references, &template))
 }
 
 /// The id of the run that is due at this time.

@@ -11,7 +11,8 @@ use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, index};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, index};
+use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
 
 use super::{StandaloneBackend, not_found};
@@ -89,15 +90,15 @@ impl Retention for StandaloneBackend {
             .collect())
     }
 
-    fn visit_roots(
+    fn follow_roots(
         &self,
         removed: &BTreeSet<RunId>,
-        visit: &mut dyn FnMut(Digest),
+        references: &mut References<'_>,
     ) -> Result<(), Error> {
         let runs = live_directory::runs_with_checkpoints(&self.project);
         for run in runs.iter().filter(|run| !removed.contains(run)) {
             for listing in self.checkpoints_of(run)? {
-                blobs::visit_checkpoint(listing, self, visit)?;
+                references.tree(listing)?;
             }
         }
         Ok(())

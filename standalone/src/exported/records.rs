@@ -9,9 +9,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{
     ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment,
 };
@@ -19,6 +19,7 @@ use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::encode_step_records;
 use dagmar_storage::log_segments::segment_path;
+use dagmar_storage::references::References;
 
 use super::ExportStore;
 
@@ -155,9 +156,18 @@ impl StepRecords {
 
     /// Downloads the artifacts of all steps.
     pub fn download_artifacts(&self, store: &ExportStore) -> Result<(), Error> {
+        store.download_referenced(&|references| self.follow_artifacts(references))
+    }
+
+    /// Downloads only the listings of directories, by reading them.
+    pub fn download_listings(&self, store: &ExportStore) -> Result<(), Error> {
+        self.follow_artifacts(&mut References::new(store, &mut |_| {}))
+    }
+
+    fn follow_artifacts(&self, references: &mut References<'_>) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        let files = outputs.filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-        store.download(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
+        let mut artifacts = outputs.filter(|(key, _)| OutputKind::File.matches(key));
+        artifacts.try_for_each(|(key, value)| references.value(key, value))
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records

@@ -370,10 +370,12 @@ impl ExportedRun {
         run_log.record.submitted_at = records.started_at().unwrap_or(run_log.record.submitted_at);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
-        if run_log.record.context.catalog_address().is_some() {
-            // The catalog plugin needs them. A failure is reported as its error, not the run's.
-            let _ = records.download_artifacts(&self.store);
-        }
+        // Sinks need them. A failure is reported as their error, not the run's.
+        let _ = if run_log.record.context.catalog_address().is_some() {
+            records.download_artifacts(&self.store)
+        } else {
+            records.download_listings(&self.store)
+        };
         let code = CodeLookup::known(self.plan.code.clone());
         archiving::archive(&self.project, &process.live, run_log, code, None)
     }

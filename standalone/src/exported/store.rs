@@ -1,12 +1,15 @@
 //! The store that all processes of an exported run share, with a local cache.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
-use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_runs::blobs;
+use dagmar_storage::references::References;
+use dagmar_storage::{BlobSource, BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
 use tokio::runtime::{Handle, Runtime};
 
@@ -67,9 +70,12 @@ impl ExportStore {
         self.block_on(self.shared.fetch(&self.cache, &blobs))
     }
 
-    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
-        self.download(vec![blob])?;
-        self.cache.content(blob)
+    /// Downloads the blobs that `follow` reaches.
+    pub fn download_referenced(
+        &self,
+        follow: &dyn Fn(&mut References<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        blobs::download(&self.cache, &|blobs| self.download(blobs.to_vec()), follow)
     }
 
     /// Reads the texts of large values.
@@ -80,6 +86,17 @@ impl ExportStore {
             // The first read removes a corrupt copy, so the second downloads it again.
             read().or_else(|_| read())
         })
+    }
+}
+
+impl BlobSource for ExportStore {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.download(vec![blob])?;
+        self.cache.read(blob)
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.download(blobs.to_vec())
     }
 }
 

@@ -1,13 +1,15 @@
 //! Writes ended runs to SQL tables, for ad hoc queries and dashboards.
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
+use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in};
 use dagmar_common::record::{NodeRecord, RunRecord, display};
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use dagmar_storage::tree::StoreLister;
 
 use super::{EndedRun, RunSink};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
@@ -96,6 +98,7 @@ fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), S
     match table {
         "runs" => emit(run_row(run.record, run.pipeline)),
         "parameters" => emit_parameter_rows(run.record, emit),
+        "files" => emit_file_rows(run, emit).map_err(|error| error.to_string()),
         _ => {
             let result = run.for_each_node(|node| {
                 let mut rows = node_rows(run.record.run_id.as_str(), node, table).into_iter();
@@ -138,6 +141,22 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
     Ok(())
 }
 
+fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
+    let (id, lister) = (run.record.run_id.as_str(), StoreLister::new(run));
+    run.for_each_node(|node| {
+        // A composite only re-exports the artifacts of its steps.
+        if node.frame_count > 0 {
+            return Ok(());
+        }
+        lister.all_files(&artifacts_in(&node.outputs), &mut |path, content| {
+            let (step, path) = (format_step_path(&node.path), display_path(path));
+            let (hash, bytes) = (content.hash.to_string(), content.size.to_string());
+            emit(vec![text(id), text(&step), text(&path), Some(hash), Some(bytes)])
+                .map_err(|reason| Error::new(Code::Unreachable, reason))
+        })
+    })
+}
+
 /// The rows that a step has in one table.
 fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
     let step = format_step_path(&node.path);
@@ -175,19 +194,7 @@ fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
             });
             metrics.flatten().map(row).collect()
         }
-        // A composite only re-exports the artifacts of its steps.
-        _ if node.frame_count > 0 => Vec::new(),
-        _ => {
-            let files = node
-                .outputs
-                .iter()
-                .filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-            let files = files.map(|file| {
-                let (hash, bytes) = (file.blob.to_string(), file.size.to_string());
-                row(vec![text(&file.path), Some(hash), Some(bytes)])
-            });
-            files.collect()
-        }
+        _ => Vec::new(),
     }
 }
 

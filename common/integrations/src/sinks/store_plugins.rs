@@ -8,7 +8,7 @@ use dagmar_daemon::subprocess;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::{EndedRun, RunSink};
+use super::{EndedRun, LocalArtifact, RunSink};
 use crate::plugin::{PluginCall, PluginOperation};
 
 #[derive(Debug)]
@@ -32,21 +32,22 @@ pub struct CatalogPlugin(pub Plugin);
 
 impl RunSink for CatalogPlugin {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
-        let mut artifacts = Vec::new();
-        for artifact in run.artifacts()?.into_values() {
-            let file = (run.locate_blob)(artifact.blob)?;
-            let file =
-                path::absolute(&file).map_err(|error| Error::storage("read", &file, &error))?;
-            artifacts.push(json!({
-                "path": &*artifact.path,
-                "file": file.to_string_lossy(),
-                "sha256": artifact.blob.to_string(),
-                "bytes": artifact.size,
-            }));
-        }
-        let params = json!({ "run_id": run.record.run_id.as_str(), "artifacts": artifacts });
-        PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
-            .send(subprocess::command)?;
-        Ok(())
+        run.for_each_batch(&run.artifacts()?, |batch| {
+            let mut artifacts = Vec::new();
+            for LocalArtifact { name, content, location } in batch {
+                let file = path::absolute(location)
+                    .map_err(|error| Error::storage("read", location, &error))?;
+                artifacts.push(json!({
+                    "path": name,
+                    "file": file.to_string_lossy(),
+                    "sha256": content.hash.to_string(),
+                    "bytes": content.size,
+                }));
+            }
+            let params = json!({ "run_id": run.record.run_id.as_str(), "artifacts": artifacts });
+            PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
+                .send(subprocess::command)?;
+            Ok(())
+        })
     }
 }

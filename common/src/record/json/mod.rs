@@ -1,5 +1,6 @@
 //! The JSON run log, in the shape of Magnus's run logs with additional fields.
 
+mod data_catalog;
 mod run_config;
 mod step;
 mod step_index;
@@ -12,6 +13,7 @@ pub use summary::write_summary;
 pub use writer::JsonWriter;
 
 pub use self::step_index::StepIndex;
+use super::artifacts::ArtifactLister;
 use super::{CodeIdentity, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold};
 use crate::graph::Graph;
 use crate::time::WallTime;
@@ -24,11 +26,12 @@ pub struct RunLogHeader<'a> {
     pub code: &'a [CodeIdentity],
 }
 
-/// Writes a run log entry by entry. Memory use depends on the nesting only, not on the length.
+/// Writes a run log entry by entry. Memory use does not depend on its length.
 pub struct RunLogWriter<'a, W> {
     json: JsonWriter<W>,
     header: RunLogHeader<'a>,
     names: StepIndex<'a>,
+    lister: &'a dyn ArtifactLister,
     /// Composites and frames whose JSON objects are still open, outermost first.
     open: Vec<OpenObject>,
 }
@@ -41,7 +44,11 @@ enum OpenObject {
 }
 
 impl<'a, W: Write> RunLogWriter<'a, W> {
-    pub fn begin(out: W, header: RunLogHeader<'a>) -> io::Result<Self> {
+    pub fn begin(
+        out: W,
+        header: RunLogHeader<'a>,
+        lister: &'a dyn ArtifactLister,
+    ) -> io::Result<Self> {
         let mut json = JsonWriter::new(out);
         let record = header.record;
         json.begin_object()?;
@@ -53,7 +60,13 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         json.text_field("original_run_id", original_run_id.unwrap_or_default())?;
         json.text_field("status", display::run_state(record.state()))?;
         json.object_field("steps")?;
-        Ok(RunLogWriter { json, header, names: StepIndex::of(header.graph), open: Vec::new() })
+        Ok(RunLogWriter {
+            json,
+            header,
+            names: StepIndex::of(header.graph),
+            lister,
+            open: Vec::new(),
+        })
     }
 
     pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
@@ -98,7 +111,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             return Ok(());
         }
         self.json.end_object()?;
-        step::write_tail(&mut self.json, &node)
+        step::write_tail(&mut self.json, &node, &self.names, self.lister)
     }
 
     fn frame(
@@ -137,7 +150,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             None => return Ok(false),
             Some(OpenObject::Composite(node)) => {
                 self.json.end_object()?;
-                step::write_tail(&mut self.json, &node)?;
+                step::write_tail(&mut self.json, &node, &self.names, self.lister)?;
             }
             Some(OpenObject::Frame { .. }) => {
                 self.json.end_object()?;

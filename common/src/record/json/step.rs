@@ -4,11 +4,11 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use super::step_index::{StepIndex, step_type};
-use super::{JsonWriter, RunLogHeader, write_time};
-use crate::artifact::ArtifactFile;
+use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::graph::{Function, NodeKind};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
+use crate::record::artifacts::ArtifactLister;
 use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, display};
 use crate::step_path::format_step_path;
 use crate::time::WallTime;
@@ -68,17 +68,13 @@ pub(super) fn write_head<W: Write>(
 }
 
 /// Writes the fields after `branches` and closes the step.
-pub(super) fn write_tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io::Result<()> {
-    json.array_field("data_catalog")?;
-    let inputs = node.deciding_attempt().map_or(&[][..], |attempt| &attempt.parameters);
-    for (stage, entries) in [("get", inputs), ("put", &node.outputs)] {
-        for file in
-            entries.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value))
-        {
-            write_artifact(json, stage, &file)?;
-        }
-    }
-    json.end_array()?;
+pub(super) fn write_tail<W: Write>(
+    json: &mut JsonWriter<W>,
+    node: &NodeRecord,
+    names: &StepIndex<'_>,
+    lister: &dyn ArtifactLister,
+) -> io::Result<()> {
+    data_catalog::write(json, node, names, lister)?;
     if let Some((_, files)) =
         node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
     {
@@ -102,20 +98,6 @@ pub(super) fn write_tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) 
         Some(index) => json.field("ended_index", index)?,
         None => json.field("ended_index", "null")?,
     }
-    json.end_object()
-}
-
-fn write_artifact<W: Write>(
-    json: &mut JsonWriter<W>,
-    stage: &str,
-    file: &ArtifactFile,
-) -> io::Result<()> {
-    json.begin_object()?;
-    json.text_field("name", &file.path)?;
-    json.text_field("data_hash", &file.blob.to_string())?;
-    json.text_field("catalog_relative_path", &file.path)?;
-    json.text_field("stage", stage)?;
-    json.field("size", file.size)?;
     json.end_object()
 }
 

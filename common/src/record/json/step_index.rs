@@ -24,6 +24,12 @@ impl<'a> StepIndex<'a> {
         Some(self.graph.section(section).kind(node))
     }
 
+    /// The patterns of the files that the step at a dot path may get.
+    pub(super) fn input_patterns(&self, path: &str) -> Vec<String> {
+        let Some(NodeKind::Task(task)) = self.kind(path) else { return Vec::new() };
+        self.graph.task(task).catalog.input_patterns().cloned().collect()
+    }
+
     /// The description of the step at a dot path.
     pub fn description(&self, path: &str) -> Option<&'a str> {
         if self.graph.step_descriptions.is_empty() {

@@ -6,6 +6,7 @@ use crate::graph::{
     TaskCommand,
 };
 use crate::ids::{CompositeNo, SectionNo, TaskNo};
+use crate::record::artifacts::NoListings;
 use crate::record::fixture;
 
 /// The graph of the run log in `fixture`.
@@ -57,7 +58,7 @@ fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_j
     };
     let record = if is_interrupted { &interrupted } else { &record };
     let header = RunLogHeader { record, graph: &graph, code: &code };
-    let mut writer = RunLogWriter::begin(Vec::new(), header)?;
+    let mut writer = RunLogWriter::begin(Vec::new(), header, &NoListings)?;
     for entry in entries {
         writer.entry(entry)?;
     }
@@ -156,7 +157,7 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let short = crate::value::Value::infer("4");
     record.initial_parameters = vec![("long".into(), long), ("n".into(), short)];
     let document = RunLogHeader { record: &record, graph: &graph, code: &[] };
-    let mut writer = RunLogWriter::begin(Vec::new(), document).unwrap();
+    let mut writer = RunLogWriter::begin(Vec::new(), document, &NoListings).unwrap();
     for entry in fixture::run_log() {
         writer.entry(entry).unwrap();
     }

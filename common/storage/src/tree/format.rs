@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -99,39 +100,6 @@ pub fn for_each_entry(
     path: &Path,
     visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    for_each_in_nodes(source, root, path, &mut |_| {}, visit)
-}
-
-/// Visits the blobs that a tree keeps alive, some more than once: its listing, its packs, and the
-/// hash of each stored file. A packed file need not exist as a blob of its own.
-pub fn visit_blobs(
-    source: &dyn BlobSource,
-    root: Digest,
-    visit: &mut dyn FnMut(BlobUse),
-) -> Result<(), Error> {
-    visit(BlobUse::Whole(root));
-    let mut leaves = Vec::new();
-    let visited = for_each_in_nodes(
-        source,
-        root,
-        Path::new(""),
-        &mut |leaf| leaves.push(leaf),
-        &mut |entry| {
-            entry.content().and_then(BlobUse::of).into_iter().for_each(&mut *visit);
-            Ok(())
-        },
-    );
-    leaves.into_iter().map(BlobUse::Whole).for_each(visit);
-    visited
-}
-
-fn for_each_in_nodes(
-    source: &dyn BlobSource,
-    root: Digest,
-    path: &Path,
-    on_leaf: &mut dyn FnMut(Digest),
-    visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
-) -> Result<(), Error> {
     let mut validator = Validator::default();
     let mut visit_leaf = |leaf: Leaf| {
         leaf.into_entries().try_for_each(|entry| {
@@ -151,7 +119,6 @@ fn for_each_in_nodes(
         first.starts_with(path) || path.ancestors().any(contains)
     };
     let needed: Vec<Digest> = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1).collect();
-    needed.iter().copied().for_each(on_leaf);
     source.prefetch(&needed)?;
     needed.into_iter().try_for_each(|blob| match read_node(source, blob)? {
         Node::Leaf(leaf) if !leaf.entries.is_empty() => visit_leaf(leaf),
@@ -159,10 +126,31 @@ fn for_each_in_nodes(
     })
 }
 
+/// Visits the files that one blob of a listing refers to, and returns the blobs below it.
+pub(crate) fn visit_node(
+    source: &dyn BlobSource,
+    blob: Digest,
+    visit: &mut dyn FnMut(BlobUse),
+) -> Result<Vec<Digest>, Error> {
+    match read_node(source, blob)? {
+        Node::Branch(leaves) => Ok(leaves.into_iter().map(|(_, leaf)| leaf).collect()),
+        Node::Leaf(leaf) => {
+            for entry in leaf.into_entries() {
+                entry?.content().and_then(BlobUse::of).into_iter().for_each(&mut *visit);
+            }
+            Ok(Vec::new())
+        }
+    }
+}
+
 fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
     let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
     let bytes = regular_file::read(source.open_blob(blob)?, NODE_BYTES_MAX);
-    let bytes = bytes.map_err(|error| malformed(&error))?;
+    // Garbage collection skips a malformed listing, so a failed read must not look like one.
+    let bytes = bytes.map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => malformed(&error),
+        _ => Error::storage("read", Path::new(&blob.to_string()), &error),
+    })?;
     let opened = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes);
     encoding::decode(opened.map_err(|error| malformed(&error))?.1).map_err(|it| malformed(&it))
 }

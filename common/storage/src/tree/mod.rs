@@ -9,6 +9,7 @@
 
 mod contents;
 mod format;
+mod lister;
 mod overlay;
 #[cfg(test)]
 mod tests;
@@ -25,7 +26,9 @@ use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path, is_p
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
-pub use format::{for_each_entry, visit_blobs};
+pub use format::for_each_entry;
+pub(crate) use format::visit_node;
+pub use lister::{StoreLister, select_all};
 pub use overlay::{overlay, select};
 use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};

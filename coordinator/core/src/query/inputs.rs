@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::artifact::{Artifact, PathPattern};
+use dagmar_common::artifact::{self, Artifact, PathPattern};
 use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Rank, ValueView};
@@ -46,15 +46,7 @@ impl InputTracker {
         }
         let mut inputs = if is_within_budget { parameters } else { unemitted };
         if !input_patterns.is_empty() {
-            let mut add = |name: &Arc<str>, _, value: &Value| {
-                let file = Artifact::from_output(name, value);
-                if file.is_some_and(|file| {
-                    input_patterns.iter().any(|pattern| file.may_match(pattern))
-                }) {
-                    inputs.insert(name.clone(), value.clone());
-                }
-            };
-            enclosing.iter().chain([view]).for_each(|view| view.for_each(&mut add));
+            inputs.extend(input_artifacts(enclosing.iter().chain([view]), input_patterns));
         }
         inputs.into_iter().collect()
     }
@@ -76,6 +68,31 @@ impl InputTracker {
         }
         self.collect_unemitted(right, unemitted);
     }
+}
+
+/// The artifacts that may match a pattern. `views` start with the outermost.
+///
+/// A record has no ranks, so where trees can hide files, the values record their order.
+fn input_artifacts<'v>(
+    views: impl Iterator<Item = &'v ValueView>,
+    patterns: &[PathPattern],
+) -> impl Iterator<Item = (Arc<str>, Value)> {
+    let (mut found, mut has_tree) = (BTreeMap::new(), false);
+    for (view, depth) in views.zip(0..) {
+        view.for_each(&mut |name: &Arc<str>, rank, value: &Value| {
+            if let Some(artifact) = Artifact::from_output(name, value)
+                && patterns.iter().any(|pattern| artifact.may_match(pattern))
+            {
+                has_tree |= matches!(artifact, Artifact::Tree(_));
+                found.insert(name.clone(), ([depth, rank], value.clone()));
+            }
+        });
+    }
+    let is_ordered = has_tree && found.len() > 1;
+    found.into_iter().map(move |(name, (position, value))| {
+        let value = if is_ordered { artifact::nest(&name, &value, &position) } else { value };
+        (name, value)
+    })
 }
 
 /// Overlays the parameters of `view` on `parameters`; false if they exceed the remaining budget.

@@ -10,15 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_common::artifact::{self, ArtifactFile, is_object};
+use dagmar_common::artifact::{self, Artifact};
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Digest, LogIndex, RunId};
-use dagmar_common::large_value;
+use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::{NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
+use dagmar_common::value::Value;
+use dagmar_common::{data, large_value};
 use outcomes::StepOutcomes;
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};
@@ -84,20 +85,39 @@ pub struct RetryPlan {
     selection: RetrySelection,
     is_empty: bool,
     summary: PlanSummary,
-    /// By the path of the step without numbers of frames, and the name of the file: the newest one.
-    files: BTreeMap<(String, Arc<str>), OutputFile>,
+    /// By the path of the step without numbers of frames, and the key of the output: the newest one.
+    artifacts: BTreeMap<(String, Arc<str>), OutputArtifact>,
     /// The steps that run again, by path without numbers of frames.
     reruns: BTreeSet<String>,
-    /// The blobs of reused results, each with its step and the name of the output.
-    blobs: BTreeMap<Digest, (Arc<str>, Arc<str>)>,
+    stored_results: Vec<StoredResult>,
 }
 
-/// An output file of a reused step.
+/// An artifact of a reused step.
 #[derive(Debug)]
-struct OutputFile {
+struct OutputArtifact {
     ended: Option<LogIndex>,
+    position: Vec<u32>,
     step: Arc<str>,
-    file: ArtifactFile,
+    artifact: Artifact,
+}
+
+/// An output that refers to the catalog.
+#[derive(Debug)]
+pub struct StoredResult {
+    pub step: Arc<str>,
+    pub key: Arc<str>,
+    pub value: Value,
+}
+
+impl StoredResult {
+    pub fn of_step(node: &NodeRecord) -> impl Iterator<Item = StoredResult> {
+        let stored = node.outputs.iter().filter(|(key, value)| {
+            OutputKind::File.matches(key)
+                || data::references_in(value).next().is_some()
+                || !large_value::references_in(value).is_empty()
+        });
+        stored.cloned().map(|(key, value)| StoredResult { step: node.path.clone(), key, value })
+    }
 }
 
 /// Encodes the records of steps that ended in other processes of the same run, for
@@ -306,7 +326,7 @@ impl RetryPlan {
         if runs_again {
             self.reruns.insert(wildcard_path(&node.path));
         } else if node.status == NodeStatus::Succeeded {
-            self.record_files(&node);
+            self.record_artifacts(&node);
         }
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
@@ -322,11 +342,9 @@ impl RetryPlan {
             return Ok(());
         }
         self.reused_count += u64::from(is_reused && node.status == NodeStatus::Succeeded);
-        for (name, value) in node.outputs.iter().filter(|_| is_reused) {
-            let blobs = large_value::blobs_of(name, value).into_iter();
-            self.blobs.extend(blobs.map(|blob| (blob, (node.path.clone(), name.clone()))));
-        }
-        if !is_reused {
+        if is_reused {
+            self.stored_results.extend(StoredResult::of_step(&node));
+        } else {
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
             node.approval = None;
@@ -346,16 +364,16 @@ impl RetryPlan {
         Ok(())
     }
 
-    fn record_files(&mut self, node: &NodeRecord) {
-        let files =
-            node.outputs.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-        for file in files.filter(|file| file.is_stored && !is_object(&file.path)) {
-            let key = (wildcard_path(&node.path), file.path.clone());
-            let is_newest =
-                self.files.get(&key).is_none_or(|existing| existing.ended <= node.end_index);
-            if is_newest {
-                let (ended, step) = (node.end_index, node.path.clone());
-                self.files.insert(key, OutputFile { ended, step, file });
+    fn record_artifacts(&mut self, node: &NodeRecord) {
+        for (key, value) in &node.outputs {
+            let Some(artifact) = Artifact::from_output(key, value).filter(Artifact::is_stored)
+            else {
+                continue;
+            };
+            let (key, ended) = ((wildcard_path(&node.path), key.clone()), node.end_index);
+            if self.artifacts.get(&key).is_none_or(|existing| existing.ended <= ended) {
+                let (position, step) = (artifact::position(value), node.path.clone());
+                self.artifacts.insert(key, OutputArtifact { ended, position, step, artifact });
             }
         }
     }
@@ -377,17 +395,16 @@ impl RetryPlan {
         self.is_empty
     }
 
-    /// The output files of reused steps, each with its step's path. Later ones replace earlier
-    /// ones.
-    pub fn files(&self) -> Vec<(&str, &ArtifactFile)> {
-        let mut files: Vec<_> = self.files.values().collect();
-        files.sort_by_key(|output| output.ended);
-        files.into_iter().map(|output| (&*output.step, &output.file)).collect()
+    /// The artifacts of reused steps, each with its step's path. Later ones replace earlier ones.
+    pub fn artifacts(&self) -> Vec<(&str, &Artifact)> {
+        let mut outputs: Vec<_> = self.artifacts.values().collect();
+        outputs.sort_by_key(|output| (output.ended, &output.position));
+        outputs.into_iter().map(|output| (&*output.step, &output.artifact)).collect()
     }
 
-    /// The blobs that reused results refer to, each with its step's path and output name.
-    pub fn blobs(&self) -> impl Iterator<Item = (Digest, &str, &str)> {
-        self.blobs.iter().map(|(blob, (path, name))| (*blob, &**path, &**name))
+    /// The reused results that refer to the catalog.
+    pub fn stored_results(&self) -> &[StoredResult] {
+        &self.stored_results
     }
 
     /// The number of succeeded steps that keep their results, of those read so far.

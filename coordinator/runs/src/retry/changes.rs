@@ -7,7 +7,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
-use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::compare::{by_content, wildcard_path};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
@@ -92,7 +92,9 @@ pub(crate) fn find(
     let lost_files = root.map_or_else(Vec::new, |_| comparisons[0].lost_files(graph.tasks.iter()));
     let writers = writers(archive, &lost_files)?;
     let lost_results = if scope == InvalidationScope::NewRun {
-        plan::tasks_with_lost_results(archive, |blobs| plan::missing_blobs(backend, blobs))?
+        plan::tasks_with_lost_results(archive, backend, &|digests| {
+            blobs::missing(backend, digests)
+        })?
     } else {
         BTreeMap::new()
     };
@@ -117,8 +119,12 @@ pub(crate) fn find(
 }
 
 /// The parameters that differ between two runs, with the edits of those that are lists.
-fn changed_parameters(sides: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Option<ListEdit>> {
-    let [old, new] = sides.map(|values| values.iter().cloned().collect::<BTreeMap<_, _>>());
+pub(super) fn changed_parameters(
+    sides: [&[(Arc<str>, Value)]; 2],
+) -> BTreeMap<Arc<str>, Option<ListEdit>> {
+    let [old, new]: [BTreeMap<Arc<str>, Value>; 2] = sides.map(|values| {
+        values.iter().map(|(name, value)| (name.clone(), by_content(value))).collect()
+    });
     let items = |list: &Value| -> Option<Vec<String>> {
         Some(list.to_json().as_array()?.iter().map(ToString::to_string).collect())
     };

@@ -124,7 +124,8 @@ impl NextGeneration {
         let plan = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
         if plan.is_empty()
             && recorded == graph
-            && record.initial_parameters == submission.parameters
+            && changes::changed_parameters([&record.initial_parameters, &submission.parameters])
+                .is_empty()
         {
             return Err(plan::retry_error(record, RetryError::NothingToRun));
         }

@@ -1,23 +1,28 @@
 //! Runs the core's planner over an archive, and checks and describes its plan.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use dagmar_api::no_such_step;
+use dagmar_common::artifact::Artifact;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::large_value;
 use dagmar_common::output::OutputId;
 use dagmar_common::record::archive_format::ArchiveDecodeError;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::TransferredSteps;
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, display};
 use dagmar_common::step_path::format_step_path;
-use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner, TaskAction, TaskPlan};
+use dagmar_coordinator_core::retry::{
+    RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction, TaskPlan,
+};
 use dagmar_proto::v1;
+use dagmar_storage::BlobSource;
+use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
 
-use crate::RunBackend;
 use crate::archive::Archive;
 use crate::steps::for_each_step;
+use crate::{RunBackend, blobs};
 
 /// How many missing results an error names.
 const LISTED_RESULTS_MAX: usize = 5;
@@ -107,16 +112,13 @@ pub fn check_results_exist(
     run: &RunId,
     plan: &RetryPlan,
 ) -> Result<(), Error> {
-    let blobs = plan.blobs().map(|(blob, ..)| blob).take(CHECKED_BLOBS_MAX);
-    let missing = missing_blobs(backend, blobs.collect())?;
-    let results = plan.blobs().filter(|(blob, ..)| missing.contains(blob));
-    let results: BTreeSet<_> = results.map(|(_, step, name)| (step, name)).collect();
+    let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
+    let lost = find_lost(backend, plan.stored_results(), CHECKED_BLOBS_MAX, &find_missing)?;
+    let results: BTreeSet<_> = lost.into_iter().map(|it| (&*it.step, result_name(it))).collect();
     if results.is_empty() {
         return Ok(());
     }
-    let describe = |(step, name): &(&str, &str)| {
-        format!("{} of {}", OutputId::from_key(name).name, format_step_path(step))
-    };
+    let describe = |(step, name): &(&str, String)| format!("{name} of {}", format_step_path(step));
     let mut listed: Vec<String> = results.iter().take(LISTED_RESULTS_MAX).map(describe).collect();
     if results.len() > LISTED_RESULTS_MAX {
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
@@ -134,45 +136,82 @@ pub fn check_results_exist(
         .with_help(format!("dagmar retry {run}{flags}    recreates the results")))
 }
 
-pub(crate) fn missing_blobs(
-    backend: &impl RunBackend,
-    mut blobs: HashSet<Digest>,
-) -> Result<HashSet<Digest>, Error> {
-    for (blob, _) in backend.blob_sizes(&Vec::from_iter(blobs.iter().copied()))? {
-        blobs.remove(&blob);
-    }
-    Ok(blobs)
+/// Follows the references of results.
+pub fn follow_results(
+    references: &mut References<'_>,
+    results: &[StoredResult],
+) -> Result<(), Error> {
+    results.iter().try_for_each(|result| references.value(&result.key, &result.value))
 }
 
-/// The tasks whose results are lost, by path, each with a sentence that names one. `missing` gets
-/// the blobs of all results, and returns those that are lost.
+/// The results that need a missing blob. At most `blobs_max` blobs are looked for.
+fn find_lost<'r>(
+    source: &dyn BlobSource,
+    results: &'r [StoredResult],
+    blobs_max: usize,
+    find_missing: FindMissing<'_>,
+) -> Result<Vec<&'r StoredResult>, Error> {
+    let mut uses = BlobUses::collect(source, |references| follow_results(references, results))?;
+    let mut budget = 0..blobs_max;
+    uses.retain(|_| budget.next().is_some());
+    let (missing, mut lost) = (uses.unsatisfied(find_missing)?, Vec::new());
+    if missing.is_empty() {
+        return Ok(lost);
+    }
+    // Many steps can return the same directory.
+    let mut verdicts = HashMap::new();
+    for result in results {
+        let is_lost = match verdicts.entry((&result.key, result.value.raw_json())) {
+            Entry::Occupied(verdict) => *verdict.get(),
+            Entry::Vacant(verdict) => {
+                let mut is_lost = false;
+                let mut check = |used: BlobUse| is_lost |= missing.contains(&used.blob());
+                References::new(source, &mut check).value(&result.key, &result.value)?;
+                *verdict.insert(is_lost)
+            }
+        };
+        lost.extend(is_lost.then_some(result));
+    }
+    Ok(lost)
+}
+
+fn result_name(StoredResult { key, value, .. }: &StoredResult) -> String {
+    match Artifact::from_output(key, value) {
+        Some(artifact) => display::artifact_name(&artifact),
+        None => OutputId::from_key(key).name.to_owned(),
+    }
+}
+
+/// The tasks whose results are lost, by path, each with a sentence that names one.
 pub(crate) fn tasks_with_lost_results(
     archive: &Archive,
-    missing: impl FnOnce(HashSet<Digest>) -> Result<HashSet<Digest>, Error>,
+    source: &dyn BlobSource,
+    find_missing: FindMissing<'_>,
 ) -> Result<BTreeMap<String, String>, Error> {
     let mut results = Vec::new();
     for_each_step(archive.entries(), |step| {
-        for (name, value) in step.outputs.iter().filter(|_| step.status == NodeStatus::Succeeded) {
-            let blobs = large_value::blobs_of(name, value).into_iter();
-            results.extend(blobs.map(|blob| (blob, step.path.clone(), name.clone())));
+        if step.status == NodeStatus::Succeeded {
+            results.extend(StoredResult::of_step(&step));
         }
         Ok(())
     })?;
-    let missing = missing(results.iter().map(|(blob, ..)| *blob).collect())?;
-    let lost = results.iter().filter(|(blob, ..)| missing.contains(blob));
-    let lost = lost.map(|(_, path, name)| {
-        let name = OutputId::from_key(name).name;
-        (wildcard_path(path), format!("result {name} is missing from the catalog"))
+    let lost = find_lost(source, &results, usize::MAX, find_missing)?.into_iter().map(|result| {
+        let reason = format!("result {} is missing from the catalog", result_name(result));
+        (wildcard_path(&result.step), reason)
     });
     Ok(lost.collect())
 }
 
 /// Names the first steps of a run whose results are lost, one line each.
-pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<String> {
-    let missing =
-        |blobs: HashSet<Digest>| Ok(blobs.into_iter().filter(|blob| is_lost(*blob)).collect());
+pub fn lost_results(
+    archive: &Archive,
+    source: &dyn BlobSource,
+    is_lost: &dyn Fn(Digest) -> bool,
+) -> Vec<String> {
+    let find_missing =
+        |blobs: &[Digest]| Ok(blobs.iter().copied().filter(|blob| is_lost(*blob)).collect());
     // The lines only add detail to another error.
-    let lost = tasks_with_lost_results(archive, missing).unwrap_or_default();
+    let lost = tasks_with_lost_results(archive, source, &find_missing).unwrap_or_default();
     lost.iter()
         .take(LISTED_RESULTS_MAX)
         .map(|(step, reason)| format!("step {}: {reason}", format_step_path(step)))

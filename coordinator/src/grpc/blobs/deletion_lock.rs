@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_runs::blobs::visit_snapshot;
+use dagmar_common::record::Submission;
+use dagmar_runs::blobs;
+use dagmar_storage::references::BlobUses;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
@@ -27,25 +29,26 @@ pub struct DeletionLock {
 pub type RunStartGuard<'a> = RwLockReadGuard<'a, AtomicU64>;
 
 impl ClusterBlobs {
-    /// Blocks deletions while a run with this code snapshot starts. Fails if the snapshot has lost
-    /// files since its upload. Call it outside the async runtime.
-    pub fn lock_for_run_start(&self, snapshot: Option<Digest>) -> Result<RunStartGuard<'_>, Error> {
+    /// Blocks deletions while a run starts. Fails if its code or its input data have lost files
+    /// since their upload. Call it outside the async runtime.
+    pub fn lock_for_run_start(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         let guard = self.deletion_lock.started_runs.blocking_read();
         guard.fetch_add(1, Ordering::Relaxed);
         if self.recently_removed().is_empty() {
             return Ok(guard);
         }
-        let mut referenced = HashSet::new();
-        if let Some(manifest) = snapshot {
-            visit_snapshot(manifest, &|blob| self.read(blob), &mut |blob| {
-                _ = referenced.insert(blob)
-            })?;
-        }
-        let mut maybe_removed: Vec<Digest> = Vec::new();
+        let mut uses = BlobUses::collect(self, |it| blobs::follow_submission(it, submission))?;
+        let mut referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
+        let mut maybe_removed = HashSet::new();
         for (_, blobs) in self.recently_removed().iter() {
-            maybe_removed.extend(blobs.iter().filter(|blob| referenced.remove(*blob)));
+            maybe_removed.extend(blobs.iter().filter_map(|blob| referenced.take(blob)));
         }
-        if self.sizes(&maybe_removed)?.len() == maybe_removed.len() {
+        uses.retain(|blob| maybe_removed.contains(&blob));
+        let find_missing = |blobs: &[Digest]| {
+            let present: HashSet<Digest> = self.sizes(blobs)?.into_iter().map(|it| it.0).collect();
+            Ok(blobs.iter().copied().filter(|blob| !present.contains(blob)).collect())
+        };
+        if uses.unsatisfied(&find_missing)?.is_empty() {
             return Ok(guard);
         }
         Err(Error::new(Code::FilesMissing, "files of this project were deleted during the upload")

@@ -1,0 +1,94 @@
+//! The artifacts in the records of steps. A record has only the hash of a tree, so a reader that
+//! needs its files is given an [`ArtifactLister`].
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::artifact::{self, Artifact};
+use crate::data::FileContent;
+use crate::error::{Code, Error};
+use crate::value::Value;
+
+/// The artifacts among the recorded inputs or outputs of a step, in order of precedence: where
+/// several contain a path, the last one counts.
+pub fn artifacts_in(values: &[(Arc<str>, Value)]) -> Vec<Artifact> {
+    let read = |(key, value): &(Arc<str>, Value)| {
+        Artifact::from_output(key, value).map(|found| (artifact::position(value), found))
+    };
+    let mut artifacts: Vec<_> = values.iter().filter_map(read).collect();
+    artifacts.sort_by(|(a, _), (b, _)| a.cmp(b));
+    artifacts.into_iter().map(|(_, artifact)| artifact).collect()
+}
+
+pub fn has_tree(artifacts: &[Artifact]) -> bool {
+    artifacts.iter().any(|artifact| matches!(artifact, Artifact::Tree(_)))
+}
+
+pub type FileVisitor<'a> = &'a mut dyn FnMut(&Path, &FileContent) -> Result<(), Error>;
+
+/// A path with a description of what it is on each side; None where a side does not have it.
+#[derive(Debug)]
+pub struct PathDifference<'a> {
+    pub path: &'a Path,
+    pub values: [Option<String>; 2],
+}
+
+/// Reads the listings of trees. Artifacts are in order of precedence, and files are visited in the
+/// order of their paths.
+pub trait ArtifactLister {
+    fn all_files(&self, artifacts: &[Artifact], visit: FileVisitor<'_>) -> Result<(), Error>;
+
+    /// The files that a `get` with these patterns selects.
+    fn selected_files(
+        &self,
+        artifacts: &[Artifact],
+        patterns: &[String],
+        visit: FileVisitor<'_>,
+    ) -> Result<(), Error>;
+
+    /// The paths whose contents differ, wherever they are stored.
+    fn differences(
+        &self,
+        sides: [&[Artifact]; 2],
+        visit: &mut dyn FnMut(PathDifference<'_>),
+    ) -> Result<(), Error>;
+}
+
+/// Whether a listing is absent or unusable, as after an import without files. Readers then show the
+/// tree itself. Any other error may be transient.
+pub fn is_unavailable(error: &Error) -> bool {
+    matches!(error.code, Code::NotFound | Code::BadProject | Code::Damaged)
+}
+
+/// The lister where there is no catalog.
+#[derive(Clone, Copy, Debug)]
+pub struct NoListings;
+
+impl NoListings {
+    fn fail() -> Result<(), Error> {
+        Err(Error::new(Code::NotFound, "cannot list a directory: no catalog is available"))
+    }
+}
+
+impl ArtifactLister for NoListings {
+    fn all_files(&self, _: &[Artifact], _: FileVisitor<'_>) -> Result<(), Error> {
+        NoListings::fail()
+    }
+
+    fn selected_files(
+        &self,
+        _: &[Artifact],
+        _: &[String],
+        _: FileVisitor<'_>,
+    ) -> Result<(), Error> {
+        NoListings::fail()
+    }
+
+    fn differences(
+        &self,
+        _: [&[Artifact]; 2],
+        _: &mut dyn FnMut(PathDifference<'_>),
+    ) -> Result<(), Error> {
+        NoListings::fail()
+    }
+}

@@ -1,0 +1,153 @@
+//! Lists the files of artifacts, for readers of run logs.
+
+use std::cell::RefCell;
+use std::path::Path;
+
+use dagmar_common::artifact::{Artifact, PathPattern};
+use dagmar_common::data::display_path;
+use dagmar_common::error::Error;
+use dagmar_common::record::artifacts::{ArtifactLister, FileVisitor, PathDifference};
+
+use super::{Entry, EntryKind, for_each_entry, overlay, select};
+use crate::BlobSource;
+
+/// Reads the listings of trees from a store.
+pub struct StoreLister<'a> {
+    source: &'a dyn BlobSource,
+    /// The items of a map usually get the same files.
+    last: RefCell<Option<Selection>>,
+}
+
+struct Selection {
+    artifacts: Vec<Artifact>,
+    patterns: Vec<String>,
+    entries: Vec<Entry>,
+}
+
+impl<'a> StoreLister<'a> {
+    pub fn new(source: &'a dyn BlobSource) -> Self {
+        StoreLister { source, last: RefCell::default() }
+    }
+
+    /// Visits the visible entries in the order of their paths. Artifacts that cannot hide each other
+    /// are streamed.
+    fn for_each_visible(
+        &self,
+        artifacts: &[Artifact],
+        visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut sorted: Vec<&Artifact> = artifacts.iter().collect();
+        sorted.sort_by(|a, b| Path::new(a.path()).cmp(Path::new(b.path())));
+        if sorted.windows(2).any(|pair| pair[0].overlaps(Path::new(pair[1].path()))) {
+            let all = overlay(self.source, artifacts, Path::new(""))?;
+            return all.into_entries().into_iter().try_for_each(visit);
+        }
+        sorted.into_iter().try_for_each(|artifact| match artifact {
+            Artifact::File(file) => visit(Entry::file(&*file.path, file.content())),
+            Artifact::Tree(tree) => {
+                let (base, mut is_empty) = (Path::new(&*tree.base), true);
+                for_each_entry(self.source, tree.tree.root, Path::new(""), &mut |entry| {
+                    is_empty = false;
+                    visit(Entry { path: base.join(entry.path).into(), ..entry })
+                })?;
+                if is_empty && !tree.base.is_empty() {
+                    visit(Entry { path: base.into(), kind: EntryKind::EmptyDir })?;
+                }
+                Ok(())
+            }
+        })
+    }
+}
+
+/// The entries that any of the patterns selects, in the order of their paths.
+pub fn select_all(
+    source: &dyn BlobSource,
+    artifacts: &[Artifact],
+    patterns: &[String],
+) -> Result<Vec<Entry>, Error> {
+    let mut entries = Vec::new();
+    for pattern in patterns.iter().filter_map(|text| PathPattern::new(text).ok()) {
+        let selected = select(source, artifacts, &pattern)?.into_entries();
+        if entries.is_empty() {
+            entries = selected;
+        } else {
+            entries.extend(selected);
+            entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+            entries.dedup_by(|a, b| a.path == b.path);
+        }
+    }
+    Ok(entries)
+}
+
+impl ArtifactLister for StoreLister<'_> {
+    fn all_files(&self, artifacts: &[Artifact], visit: FileVisitor<'_>) -> Result<(), Error> {
+        self.for_each_visible(artifacts, &mut |entry| visit_file(&entry, visit))
+    }
+
+    fn selected_files(
+        &self,
+        artifacts: &[Artifact],
+        patterns: &[String],
+        visit: FileVisitor<'_>,
+    ) -> Result<(), Error> {
+        let last = self.last.take();
+        let selection = match last.filter(|it| it.artifacts == artifacts && it.patterns == patterns)
+        {
+            Some(selection) => selection,
+            None => Selection {
+                entries: select_all(self.source, artifacts, patterns)?,
+                artifacts: artifacts.to_vec(),
+                patterns: patterns.to_vec(),
+            },
+        };
+        selection.entries.iter().try_for_each(|entry| visit_file(entry, visit))?;
+        self.last.replace(Some(selection));
+        Ok(())
+    }
+
+    fn differences(
+        &self,
+        [left, right]: [&[Artifact]; 2],
+        visit: &mut dyn FnMut(PathDifference<'_>),
+    ) -> Result<(), Error> {
+        let left = overlay(self.source, left, Path::new(""))?;
+        let mut left = left.entries().iter().peekable();
+        let mut report = |path: &Path, kinds: [Option<&EntryKind>; 2]| {
+            visit(PathDifference { path, values: kinds.map(|kind| kind.map(describe)) });
+        };
+        self.for_each_visible(right, &mut |right| {
+            while let Some(removed) = left.next_if(|left| left.path < right.path) {
+                report(&removed.path, [Some(&removed.kind), None]);
+            }
+            let earlier = left.next_if(|left| left.path == right.path).map(|left| &left.kind);
+            if !earlier.is_some_and(|earlier| has_same_content(earlier, &right.kind)) {
+                report(&right.path, [earlier, Some(&right.kind)]);
+            }
+            Ok(())
+        })?;
+        left.for_each(|removed| report(&removed.path, [Some(&removed.kind), None]));
+        Ok(())
+    }
+}
+
+fn visit_file(entry: &Entry, visit: FileVisitor<'_>) -> Result<(), Error> {
+    entry.content().map_or(Ok(()), |content| visit(&entry.path, content))
+}
+
+fn has_same_content(left: &EntryKind, right: &EntryKind) -> bool {
+    match (left, right) {
+        (EntryKind::File(left), EntryKind::File(right)) => {
+            (left.hash, left.is_executable) == (right.hash, right.is_executable)
+        }
+        _ => left == right,
+    }
+}
+
+fn describe(kind: &EntryKind) -> String {
+    match kind {
+        EntryKind::File(file) if file.is_executable => format!("{:.12}, executable", file.hash),
+        EntryKind::File(file) => format!("{:.12}", file.hash),
+        EntryKind::Link(target) => format!("link to {}", display_path(target)),
+        EntryKind::EmptyDir => "empty directory".to_owned(),
+    }
+}
