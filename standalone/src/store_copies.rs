@@ -95,7 +95,8 @@ fn copy_files(
                 let logs = logs.iter().map(|(name, _)| object(name, staging.join(name)));
                 bucket.put_files_blocking(&logs.collect::<Vec<_>>())?;
                 ended.for_each_batch(&files, |batch| {
-                    let files = batch.iter().map(|file| object(&file.name, file.location.clone()));
+                    let files =
+                        batch.files.iter().map(|file| object(&file.name, file.location.clone()));
                     bucket.put_files_blocking(&files.collect::<Vec<_>>())
                 })
             });

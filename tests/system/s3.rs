@@ -26,7 +26,7 @@ fn artifacts_in_a_bucket_survive_its_faults() {
 }
 
 #[test]
-fn small_files_take_one_request_each_and_truncation_is_detected() {
+fn small_files_share_requests_and_truncation_is_detected() {
     let bucket = Bucket::start();
     let project = TestProject::with(
         "steps: {a: {command: 'seq 1000 1399 | split -l 1 - part', catalog: {put: ['part*']}}}",
@@ -36,15 +36,15 @@ fn small_files_take_one_request_each_and_truncation_is_detected() {
         (cluster.dagmar(&["ls"]).code == Some(0)).then_some(())
     });
     let before = bucket.forwarded();
-    bucket.proxy.truncate_after.store(before + 300, Ordering::Relaxed);
+    bucket.proxy.truncate_after.store(before + 1, Ordering::Relaxed);
     let output = cluster.dagmar(&["run"]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(bucket.forwarded() - before < 800, "{} requests", bucket.forwarded() - before);
+    assert!(bucket.forwarded() - before < 100, "{} requests", bucket.forwarded() - before);
     assert_eq!(bucket.proxy.truncate_after.load(Ordering::Relaxed), 0, "a blob was cut");
     let mut server = TcpStream::connect(&bucket.address).expect("the proxy listens");
     write!(server, "GET /files?prefix=team/blobs HTTP/1.0\r\nHost: s3\r\n\r\n").expect("it reads");
     let listing = std::io::read_to_string(server).expect("the server answers");
-    assert_eq!(listing.matches("<Size>5</Size>").count(), 400, "all files are complete");
+    assert_eq!(listing.matches("<Size>2000</Size>").count(), 1, "the pack is complete");
 }
 
 /// The first step ends when the test allows it, and stores an artifact.

@@ -65,6 +65,14 @@ pub struct LocalArtifact<'a> {
     pub location: PathBuf,
 }
 
+/// Some of the files of a run.
+#[derive(Debug)]
+pub struct ArtifactBatch<'a> {
+    pub files: Vec<LocalArtifact<'a>>,
+    pub is_first: bool,
+    pub is_last: bool,
+}
+
 impl BlobSource for EndedRun<'_> {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         let path = (self.locate_blob)(blob)?;
@@ -115,9 +123,10 @@ impl EndedRun<'_> {
     pub fn for_each_batch(
         &self,
         tree: &Tree,
-        mut send: impl FnMut(&[LocalArtifact<'_>]) -> Result<(), Error>,
+        mut send: impl FnMut(ArtifactBatch<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let (mut remaining, mut reader) = (tree.files().peekable(), ContentReader::new(self));
+        let mut is_first = true;
         loop {
             let (temp, mut batch) = (files::private_temp_dir()?, Vec::new());
             for (path, content) in remaining.by_ref().take(FILES_PER_BATCH) {
@@ -132,10 +141,12 @@ impl EndedRun<'_> {
                 };
                 batch.push(LocalArtifact { name: display_path(path), content, location });
             }
-            send(&batch)?;
-            if remaining.peek().is_none() {
+            let is_last = remaining.peek().is_none();
+            send(ArtifactBatch { files: batch, is_first, is_last })?;
+            if is_last {
                 return Ok(());
             }
+            is_first = false;
         }
     }
 

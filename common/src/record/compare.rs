@@ -253,7 +253,8 @@ fn compare_step(
     };
     let mut outputs: Outputs = names.map(output).collect();
     let is_differing_artifact = |(name, output): &(String, OutputComparison)| {
-        name.starts_with(FILE_PREFIX) && matches!(output, OutputComparison::Different(_))
+        // A pattern such as `out/*` matches the name `out/`, but not every file below it.
+        name.starts_with(FILE_PREFIX) && *output != OutputComparison::Same
     };
     let Some(first) = outputs.iter().position(is_differing_artifact) else { return Ok(outputs) };
     let sides = pair.map(|node| node.map_or_else(Vec::new, |node| artifacts_in(&node.outputs)));

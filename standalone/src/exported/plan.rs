@@ -6,6 +6,7 @@ use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::CodeIdentity;
+use dagmar_storage::BlobSource as _;
 use serde_json::{Value as Json, json};
 
 use super::ExportStore;
@@ -42,7 +43,8 @@ impl ExportPlan {
                 .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
         };
         let digest = Digest::from_hex(name).ok_or_else(invalid)?;
-        let plan: Json = serde_json::from_slice(&store.content(digest)?).map_err(|_| invalid())?;
+        let plan: Json =
+            serde_json::from_slice(&store.read_blob(digest)?).map_err(|_| invalid())?;
         let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(invalid)?;
         let code = code_identities::from_json(&plan["code"]).ok_or_else(invalid)?;
         let context: Vec<u8> =

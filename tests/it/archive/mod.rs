@@ -1,6 +1,7 @@
 //! Exporting, importing and removing runs.
 
 pub mod bundles;
+pub mod directories;
 pub mod newer_formats;
 pub mod prerelease_formats;
 pub mod remove;

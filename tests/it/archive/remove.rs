@@ -251,14 +251,14 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
 }
 
 #[test]
-fn neither_a_later_use_nor_a_refused_put_leaves_files_behind() {
+fn neither_a_later_use_nor_a_pack_leaves_files_behind() {
     let cluster = Cluster::with(
         "steps: {a: {command: 'seq -f PERSON%g $n | split -l 1 - x', catalog: {put: ['x*']}}}",
     );
-    for (run, files, code) in [("one", "n=1", 0), ("two", "n=1", 0), ("many", "n=700", 1)] {
-        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(code));
+    for (run, files) in [("one", "n=1"), ("two", "n=1"), ("many", "n=700")] {
+        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(0));
     }
-    assert!(!contains_text(&cluster.project.path("w/blobs"), b"PERSON700"));
+    assert!(contains_text(&cluster.project.path("c/blobs"), b"PERSON700"));
     for run in ["many", "two", "one"] {
         assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
     }

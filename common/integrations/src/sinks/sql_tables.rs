@@ -2,8 +2,9 @@
 
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in};
+use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in, is_unavailable};
 use dagmar_common::record::{NodeRecord, RunRecord, display};
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::format_step_path;
@@ -148,12 +149,22 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
         if node.frame_count > 0 {
             return Ok(());
         }
-        lister.all_files(&artifacts_in(&node.outputs), &mut |path, content| {
-            let (step, path) = (format_step_path(&node.path), display_path(path));
-            let (hash, bytes) = (content.hash.to_string(), content.size.to_string());
-            emit(vec![text(id), text(&step), text(&path), Some(hash), Some(bytes)])
+        let mut emit_file = |path: &str, hash: Digest, size: u64| {
+            let (step, hash, size) =
+                (format_step_path(&node.path), hash.to_string(), size.to_string());
+            emit(vec![text(id), text(&step), text(path), Some(hash), Some(size)])
                 .map_err(|reason| Error::new(Code::Unreachable, reason))
-        })
+        };
+        let artifacts = artifacts_in(&node.outputs);
+        let listed = lister.all_files(&artifacts, &mut |path, content| {
+            emit_file(&display_path(path), content.hash, content.size)
+        });
+        match listed {
+            Err(error) if is_unavailable(&error) => artifacts
+                .iter()
+                .try_for_each(|it| emit_file(&display::artifact_name(it), it.hash(), it.size())),
+            listed => listed,
+        }
     })
 }
 

@@ -34,7 +34,7 @@ impl RunSink for CatalogPlugin {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
         run.for_each_batch(&run.artifacts()?, |batch| {
             let mut artifacts = Vec::new();
-            for LocalArtifact { name, content, location } in batch {
+            for LocalArtifact { name, content, location } in &batch.files {
                 let file = path::absolute(location)
                     .map_err(|error| Error::storage("read", location, &error))?;
                 artifacts.push(json!({
@@ -44,7 +44,12 @@ impl RunSink for CatalogPlugin {
                     "bytes": content.size,
                 }));
             }
-            let params = json!({ "run_id": run.record.run_id.as_str(), "artifacts": artifacts });
+            let params = json!({
+                "run_id": run.record.run_id.as_str(),
+                "artifacts": artifacts,
+                "is_first": batch.is_first,
+                "is_last": batch.is_last,
+            });
             PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
                 .send(subprocess::command)?;
             Ok(())
