@@ -276,6 +276,15 @@ pub fn replace_references(
     if copied == 0 { value.clone() } else { Value::from_raw_json(replaced + &json[copied..]) }
 }
 
+/// A value for comparisons, in which references have names and contents, but no storage locations.
+pub fn identity(value: &Value) -> Value {
+    replace_references(value, |reference| {
+        let is_executable = matches!(reference, DataRef::File { content, .. } if content.is_executable);
+        let (name, hash) = (reference.name().map(display_path), reference.hash().to_string());
+        Some(Value::from_json(&json!({ "dagmar_content": [name, hash, is_executable] })))
+    })
+}
+
 fn find_references(json: &str) -> impl Iterator<Item = (Range<usize>, DataRef)> {
     let mut from = 0;
     std::iter::from_fn(move || {

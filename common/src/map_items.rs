@@ -249,17 +249,6 @@ pub fn label(item: &str) -> String {
     }
 }
 
-/// A value that is equal for items with the same names and contents, wherever those are stored.
-pub fn identity(item: &Value) -> Value {
-    data::replace_references(item, |reference| {
-        let is_executable =
-            matches!(reference, DataRef::File { content, .. } if content.is_executable);
-        let (name, hash) = (reference.name().map(display_path), reference.hash().to_string());
-        let identity = serde_json::json!({ "dagmar_content": [name, hash, is_executable] });
-        Some(Value::from_json(&identity))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

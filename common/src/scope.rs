@@ -309,6 +309,13 @@ impl Scope {
         }
     }
 
+    /// Calls `visit` with all values, the innermost first, until it returns false.
+    pub fn for_each_while(&self, visit: &mut dyn FnMut(&Value) -> bool) {
+        if self.overlay.for_each_with_prefix("", &mut |_, value| visit(value)) {
+            self.base.iter().for_each(|base| base.for_each_while(visit));
+        }
+    }
+
     /// Visits all entries, the outermost first.
     pub fn for_each(&self, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
         self.for_each_ranked(&mut |name, _, value| visit(name, value));

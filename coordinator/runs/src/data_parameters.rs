@@ -9,8 +9,8 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
-use dagmar_storage::references::BlobUse;
-use dagmar_storage::{BlobSource, tree};
+use dagmar_storage::references::BlobUses;
+use dagmar_storage::BlobSource;
 
 /// Returns those of the blobs that the store lacks, and protects the others from garbage collection
 /// as if they had just been uploaded.
@@ -57,19 +57,7 @@ fn is_stored(
     if matches!(reference, DataRef::File { content, .. } if !content.is_available()) {
         return Ok(false);
     }
-    let missing_among = |select: &dyn Fn(BlobUse) -> Option<Digest>| {
-        let mut blobs = HashSet::new();
-        let mut visit = |used| blobs.extend(select(used));
-        match reference {
-            DataRef::File { content, .. } => BlobUse::of(content).into_iter().for_each(visit),
-            DataRef::Dir { tree, .. } => tree::visit_blobs(source, tree.root, &mut visit)?,
-            DataRef::Object { blob, .. } => visit(BlobUse::Whole(*blob)),
-        }
-        find_missing(&Vec::from_iter(blobs))
-    };
-    let missing: HashSet<Digest> = missing_among(&|used| Some(used.blob()))?.into_iter().collect();
-    // The files of a missing pack may exist on their own.
-    let fallback =
-        |used: BlobUse| used.candidates().last().filter(|_| missing.contains(&used.blob()));
-    Ok(missing.is_empty() || missing_among(&fallback)?.is_empty())
+    let uses = BlobUses::collect(source, |references| references.value("", &reference.to_value()))?;
+    let find_missing = |blobs: &[Digest]| Ok(HashSet::from_iter(find_missing(blobs)?));
+    Ok(uses.unsatisfied(&find_missing)?.is_empty())
 }

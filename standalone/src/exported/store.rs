@@ -1,11 +1,14 @@
 //! The store that all processes of an exported run share, with a local cache.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_storage::{BlobStore, SharedStore, BlobSource};
+use dagmar_runs::{blobs};
+use dagmar_storage::references::{References};
 use dagmar_worker::stages::RemoteStore;
 use tokio::runtime::{Handle, Runtime};
 
@@ -66,9 +69,23 @@ impl ExportStore {
         self.block_on(self.shared.fetch(&self.cache, &blobs))
     }
 
-    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
+    /// Downloads the blobs that `follow` reaches.
+    pub fn download_referenced(
+        &self,
+        follow: &dyn Fn(&mut References<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        blobs::download(&self.cache, &|blobs| self.download(blobs.to_vec()), follow)
+    }
+}
+
+impl BlobSource for ExportStore {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.download(vec![blob])?;
-        self.cache.content(blob)
+        self.cache.read(blob)
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.download(blobs.to_vec())
     }
 }
 

@@ -11,7 +11,6 @@ use dagmar_common::data::{self, display_path};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
-use dagmar_common::value::Value;
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{InputContext, InputReferences, VARIABLE_PREFIX, depends_on, hash};
 
@@ -50,10 +49,7 @@ pub fn cache_key(
         add(format!("variable {name}"), value);
     }
     for (name, value) in start.scope.flatten() {
-        // Data counts by its content, wherever it is stored.
-        let by_content =
-            |data: &data::DataRef| Some(Value::text(&format!("{:?} {}", data.name(), data.hash())));
-        add(format!("parameter {name}"), data::replace_references(&value, by_content).raw_json());
+        add(format!("parameter {name}"), data::identity(&value).raw_json());
     }
     for (path, file) in inputs.iter().flat_map(Tree::files) {
         add(format!("input {}", display_path(path)), &file.hash.to_string());

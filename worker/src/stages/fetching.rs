@@ -109,6 +109,8 @@ impl Workspaces {
             return Ok(());
         }
         self.clear_pool();
+        self.inputs.evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
+        let cache_disk = self.usable_disk(store.root())?;
         // Readers fetch an evicted blob again, but a new output may exist only here.
         let no_outputs = self.storing_outputs.try_write();
         let shortfall = cached.bytes.saturating_sub(cache_disk.free.bytes);

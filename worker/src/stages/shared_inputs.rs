@@ -17,12 +17,11 @@ use std::time::{Duration, Instant, SystemTime};
 use dagmar_common::data::{self, DataRef, FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
 use dagmar_common::value::Value;
 use dagmar_storage::tree::{
     ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
 };
-use dagmar_storage::{BlobSource, files, hash, regular_file};
+use dagmar_storage::{BlobSource, Footprint, files, hash, regular_file};
 use dagmar_supervisor::sync::lock;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
@@ -98,8 +97,8 @@ pub struct InputGuard {
 }
 
 impl SharedInputs {
-    pub fn new(root: PathBuf) -> Self {
-        SharedInputs { root, bytes_max: BLOB_CACHE_BYTES_MAX, index: OnceLock::new() }
+    pub fn new(root: PathBuf, bytes_max: u64) -> Self {
+        SharedInputs { root, bytes_max, index: OnceLock::new() }
     }
 
     /// Where steps find a file or directory. None for an object.
@@ -365,7 +364,6 @@ impl Workspaces {
             DataRef::Dir { tree, .. } => (Tree::load(self, tree)?, staging.join(name)),
             DataRef::Object { .. } => (Tree::default(), staging.to_owned()),
         };
-        tree.files().try_for_each(|(path, content)| check_claimed_hash(path, content))?;
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
         let tree = self.link_large_files(tree, &into)?;
         Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
@@ -399,6 +397,7 @@ impl Workspaces {
         if !is_safe || !tree.files().any(|(_, content)| is_linkable(content)) {
             return Ok(tree);
         }
+        self.make_room(store.root(), Footprint::default(), &tree.blob_sizes())?;
         ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
         let link = |path: &Path, content: &FileContent| -> Option<()> {
             let blob = self.open_blob(content.hash).ok()?;
@@ -438,20 +437,6 @@ fn scan(path: &Path, since: FileTime, inotify: &mut Option<OwnedFd>) -> bool {
         has_newer |= !entry.metadata().is_ok_and(|it| changed_at(&it) < since);
     }
     has_newer
-}
-
-/// Checks the hashes that unpacking does not. A false one would poison the input for other runs.
-fn check_claimed_hash(path: &Path, content: &FileContent) -> Result<(), Error> {
-    let actual = match &content.location {
-        FileLocation::Bucket(object) => object.identity(content.size),
-        _ if content.size == 0 => Digest::of(b""),
-        _ => content.hash,
-    };
-    if actual == content.hash {
-        return Ok(());
-    }
-    let message = format!("the input `{}` does not match its hash", display_path(path));
-    Err(Error::new(Code::Damaged, message).with_help("submitting the run again"))
 }
 
 fn is_in_bucket(content: &FileContent) -> bool {

@@ -118,7 +118,7 @@ impl Workspaces {
             storing_outputs: RwLock::default(),
             results: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
-            inputs: SharedInputs::new(workspaces.with_file_name("inputs")),
+            inputs: SharedInputs::new(workspaces.with_file_name("inputs"), settings.cache_bytes_max),
             run_as: None,
             projects: Mutex::default(),
             secret_caches: Arc::default(),

@@ -114,7 +114,7 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
 
 /// A text that identifies the items of the surrounding maps, with files by name and content.
 pub fn items_identity(scope: &Scope, maps: &[MapNames]) -> Option<String> {
-    items_object(scope, maps, map_items::identity)
+    items_object(scope, maps, data::identity)
 }
 
 /// The items as a JSON object, outermost first. If two maps use one name, the inner one counts.

@@ -1,13 +1,16 @@
 //! Writes ended runs to SQL tables, for ad hoc queries and dashboards.
 
-use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
+use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in, is_unavailable};
 use dagmar_common::record::{NodeRecord, RunRecord, display};
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use dagmar_storage::tree::StoreLister;
 
 use super::{EndedRun, RunSink};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
@@ -96,6 +99,7 @@ fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), S
     match table {
         "runs" => emit(run_row(run.record, run.pipeline)),
         "parameters" => emit_parameter_rows(run.record, emit),
+        "files" => emit_file_rows(run, emit).map_err(|error| error.to_string()),
         _ => {
             let result = run.for_each_node(|node| {
                 let mut rows = node_rows(run.record.run_id.as_str(), node, table).into_iter();
@@ -138,6 +142,32 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
     Ok(())
 }
 
+fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
+    let (id, lister) = (run.record.run_id.as_str(), StoreLister::new(run));
+    run.for_each_node(|node| {
+        // A composite only re-exports the artifacts of its steps.
+        if node.frame_count > 0 {
+            return Ok(());
+        }
+        let mut emit_file = |path: &str, hash: Digest, size: u64| {
+            let (step, hash, size) =
+                (format_step_path(&node.path), hash.to_string(), size.to_string());
+            emit(vec![text(id), text(&step), text(path), Some(hash), Some(size)])
+                .map_err(|reason| Error::new(Code::Unreachable, reason))
+        };
+        let artifacts = artifacts_in(&node.outputs);
+        let listed = lister.all_files(&artifacts, &mut |path, content| {
+            emit_file(&display_path(path), content.hash, content.size)
+        });
+        match listed {
+            Err(error) if is_unavailable(&error) => artifacts
+                .iter()
+                .try_for_each(|it| emit_file(&display::artifact_name(it), it.hash(), it.size())),
+            listed => listed,
+        }
+    })
+}
+
 /// The rows that a step has in one table.
 fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
     let step = format_step_path(&node.path);
@@ -175,19 +205,7 @@ fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
             });
             metrics.flatten().map(row).collect()
         }
-        // A composite only re-exports the artifacts of its steps.
-        _ if node.frame_count > 0 => Vec::new(),
-        _ => {
-            let files = node
-                .outputs
-                .iter()
-                .filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-            let files = files.map(|file| {
-                let (hash, bytes) = (file.blob.to_string(), file.size.to_string());
-                row(vec![text(&file.path), Some(hash), Some(bytes)])
-            });
-            files.collect()
-        }
+        _ => Vec::new(),
     }
 }
 

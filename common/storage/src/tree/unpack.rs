@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 
 use super::contents::HASH_ONLY;
 use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, stays_inside};
@@ -86,11 +87,14 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-/// Caches know files by their hash, so an object must not claim the hash of other data.
+/// Caches know files by their hash, so a file that is not read must not claim that of other data.
 fn check_identities(tree: &Tree) -> Result<(), Error> {
     tree.files().try_for_each(|(path, content)| match &content.location {
         FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
             Err(invalid(format!("`{}` does not have the hash of its object", display_path(path))))
+        }
+        FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => {
+            Err(invalid(format!("`{}` does not have the hash of an empty file", display_path(path))))
         }
         _ => Ok(()),
     })

@@ -7,9 +7,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dagmar_common::artifact::{self, Artifact};
-use dagmar_common::ids::{LogIndex, WorkerNo};
+use dagmar_common::data::DataRef;
+use dagmar_common::ids::{Digest, LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
-use dagmar_common::output::OutputKind;
+use dagmar_common::value::Value;
 
 use super::anti_affinity::ReadyTrial;
 use crate::query::scope;
@@ -34,13 +35,14 @@ type InputFile = (u64, u64);
 impl State {
     /// Records the large files that a worker produced.
     pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
-        if !self.has_several_workers()
-            || !outputs.iter().any(|output| OutputKind::File.matches(&output.key))
-        {
+        if !self.has_several_workers() {
             return;
         }
-        let files = outputs.iter().filter_map(|output| {
-            as_large_input(&Artifact::from_output(&output.key, &output.value)?)
+        let files = outputs.iter().filter_map(|OutputValue { key, value, .. }| {
+            match Artifact::from_output(key, value) {
+                Some(artifact) => large_artifact(&artifact),
+                None => large_data(value),
+            }
         });
         let files: Vec<InputFile> = files.collect();
         self.record_holder(worker, &files, self.last_applied);
@@ -128,19 +130,35 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
         for pattern in patterns {
             let mut remaining = FILES_READ_MAX;
             scope.artifacts_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
-                files.extend(as_large_input(&file));
+                files.extend(large_artifact(&file));
                 remaining -= 1;
                 remaining > 0
             });
         }
     }
+    // Which values a function needs is unknown here, so all count that the step may get.
+    let mut remaining = FILES_READ_MAX;
+    let given = bound.and_then(|bound| bound.scope).unwrap_or_else(|| scope::of_node(run, row));
+    given.for_each_while(&mut |value| {
+        files.extend(large_data(value));
+        remaining -= 1;
+        remaining > 0
+    });
     files.sort_unstable();
     files.dedup();
     files
 }
 
-fn as_large_input(file: &Artifact) -> Option<InputFile> {
-    let [a, b, c, d, e, f, g, h, ..] = file.hash().0;
-    let is_large = file.is_stored() && file.size() >= FILE_BYTES_MIN;
-    is_large.then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), file.size()))
+fn large_artifact(artifact: &Artifact) -> Option<InputFile> {
+    large_input(artifact.hash(), artifact.size()).filter(|_| artifact.is_stored())
+}
+
+/// A file, directory or object that is a whole value.
+fn large_data(value: &Value) -> Option<InputFile> {
+    DataRef::from_value(value).and_then(|data| large_input(data.hash(), data.size()))
+}
+
+fn large_input(hash: Digest, size: u64) -> Option<InputFile> {
+    let [a, b, c, d, e, f, g, h, ..] = hash.0;
+    (size >= FILE_BYTES_MIN).then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), size))
 }

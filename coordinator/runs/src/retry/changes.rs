@@ -98,7 +98,9 @@ pub(crate) fn find(
     let lost_files = root.map_or_else(Vec::new, |_| comparisons[0].lost_files(graph.tasks.iter()));
     let writers = writers(archive, &lost_files)?;
     let lost_results = if scope == InvalidationScope::NewRun {
-        plan::tasks_with_lost_results(archive, |blobs| plan::missing_blobs(backend, blobs))?
+        plan::tasks_with_lost_results(archive, backend, &|digests| {
+            blobs::missing(backend, digests)
+        })?
     } else {
         BTreeMap::new()
     };
@@ -123,9 +125,9 @@ pub(crate) fn find(
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.
-fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
+pub(super) fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
     let differs = |name: &&Arc<str>| {
-        old.get(*name).map(map_items::identity) != new.get(*name).map(map_items::identity)
+        old.get(*name).map(data::identity) != new.get(*name).map(data::identity)
     };
     old.keys().chain(new.keys()).filter(differs).cloned().collect()
 }
@@ -141,7 +143,7 @@ fn item_edit(
         let request = ItemsRequest::new(items, |name| values.get(name).cloned())?;
         let list = request.compute(&StoredItems(blobs)).ok()?;
         let items =
-            json_list::items(&list).map(|it| map_items::identity(&Value::from_raw_json(it)));
+            json_list::items(&list).map(|it| data::identity(&Value::from_raw_json(it)));
         Some(items.map(|item| Digest::of(item.raw_json().as_bytes())).collect())
     };
     Some(ListEdit::between(&hashes(old)?, &hashes(new)?))

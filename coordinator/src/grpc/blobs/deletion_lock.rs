@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::Submission;
-use dagmar_runs::data_parameters;
-use dagmar_storage::references::References;
+use dagmar_common::record::{Submission};
+use dagmar_runs::{data_parameters, blobs};
+use dagmar_storage::references::{References, BlobUses};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
@@ -38,15 +38,18 @@ impl ClusterBlobs {
         if self.recently_removed().is_empty() {
             return Ok(guard);
         }
-        let mut referenced = HashSet::new();
-        if let Some(root) = submission.context.code_snapshot {
-            References::new(self, &mut |used| _ = referenced.insert(used.blob())).tree(root)?;
-        }
-        let mut maybe_removed: Vec<Digest> = Vec::new();
+        let mut uses = BlobUses::collect(self, |it| blobs::follow_submission(it, submission))?;
+        let mut referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
+        let mut maybe_removed = HashSet::new();
         for (_, blobs) in self.recently_removed().iter() {
-            maybe_removed.extend(blobs.iter().filter(|blob| referenced.remove(*blob)));
+            maybe_removed.extend(blobs.iter().filter_map(|blob| referenced.take(blob)));
         }
-        if self.sizes(&maybe_removed)?.len() == maybe_removed.len() {
+        uses.retain(|blob| maybe_removed.contains(&blob));
+        let find_missing = |blobs: &[Digest]| {
+            let present: HashSet<Digest> = self.sizes(blobs)?.into_iter().map(|it| it.0).collect();
+            Ok(blobs.iter().copied().filter(|blob| !present.contains(blob)).collect())
+        };
+        if uses.unsatisfied(&find_missing)?.is_empty() {
             return Ok(guard);
         }
         Err(Error::new(Code::FilesMissing, "files of this project were deleted during the upload")
