@@ -1,24 +1,27 @@
-//! `dagmar catalog`: lineage and paths of artifacts, and garbage collection.
+//! `dagmar catalog`: listings, downloads and lineage of artifacts, and garbage collection.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Write;
+use std::ffi::OsStr;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use dagmar_api::artifacts;
+use dagmar_common::data::{DataRef, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::Span;
 use dagmar_proto::convert::{duration, span};
 use dagmar_proto::v1;
-use dagmar_storage::hash;
+use dagmar_runs::catalog::{download, lineage};
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
-use crate::render::text::escaped;
-use crate::session::{Session, print_json, print_line, print_lines, stdout};
+use crate::render::catalog as render;
+use crate::session::{RunTarget, Session, print_json, print_line, print_lines, stdout};
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
 
@@ -33,16 +36,52 @@ pub struct CatalogArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum CatalogAction {
+    /// List the artifacts of a run or a step
+    Ls {
+        /// RUN or RUN/STEP
+        run: String,
+        /// File, directory or glob pattern
+        path: Option<PathBuf>,
+        /// List all files in directories, with their hashes
+        #[arg(short, long)]
+        recursive: bool,
+    },
+    /// Download the artifacts of a run or a step
+    Get {
+        /// RUN or RUN/STEP
+        run: String,
+        /// File, directory or glob pattern [default: everything]
+        path: Option<PathBuf>,
+        /// Directory in which the artifacts get their paths
+        #[arg(long, value_name = "DIR", default_value = ".")]
+        to: PathBuf,
+        /// Overwrite files that differ
+        #[arg(long)]
+        force: bool,
+    },
+    /// Print the content of an artifact
+    Cat {
+        /// RUN or RUN/STEP
+        run: String,
+        /// Path of the file
+        path: PathBuf,
+    },
     /// Show the steps that produced and consumed an artifact, and its inputs
     Lineage {
-        /// Local file, RUN:FILE, or SHA-256 prefix
-        file: String,
+        /// Local file or directory, RUN[/STEP]:PATH, or SHA-256 prefix
+        file: PathBuf,
     },
-    /// Print the local paths of artifacts, downloading them if necessary
+    /// Print the paths of files in the local catalog, downloading them if necessary
     Path {
-        /// Artifacts, each as RUN:FILE or a full SHA-256
+        /// Files, each as RUN[/STEP]:PATH or a full SHA-256
         #[arg(required = true)]
-        files: Vec<String>,
+        files: Vec<PathBuf>,
+    },
+    /// Download a JSON list of file and directory values from stdin, for the Python SDK
+    #[command(hide = true)]
+    GetValues {
+        /// Directory that gets one subdirectory for each value
+        to: PathBuf,
     },
     /// Delete files that no run references
     Gc {
@@ -61,7 +100,19 @@ fn parse_grace_period(text: &str) -> Result<Span, &'static str> {
 
 pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult {
     match &arguments.action {
-        CatalogAction::Lineage { file } => lineage(session, file, arguments.output),
+        CatalogAction::Ls { run, path, recursive } => {
+            let selector = Some(select(session, run, path.as_deref())?);
+            let request = v1::ListArtifactsRequest { selector, recursive: *recursive };
+            list(session, request, arguments.output)
+        }
+        CatalogAction::Get { run, path, to, force } => {
+            let selector = select(session, run, path.as_deref())?;
+            let report = download::download(&*session.service, &selector, to, *force)?;
+            print_report(session, &report, arguments.output)
+        }
+        CatalogAction::Cat { run, path } => cat(session, select(session, run, Some(path))?),
+        CatalogAction::GetValues { to } => get_values(session, to),
+        CatalogAction::Lineage { file } => print_lineage(session, file, arguments.output),
         CatalogAction::Path { files } => paths(session, files, arguments.output),
         CatalogAction::Gc { older_than, dry_run } => {
             collect_garbage(session, *older_than, *dry_run, arguments.output)
@@ -70,94 +121,156 @@ pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult
     Ok(Exit::Success)
 }
 
-fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Failure> {
-    let sha256_prefix = sha256_of(session, file)?;
-    let mut request = v1::GetLineageRequest { sha256_prefix, page_token: String::new() };
-    let (mut runs, mut omitted) = (Vec::<v1::RunLineage>::new(), 0);
-    loop {
-        let page = session.service.lineage(request.clone())?;
-        runs.extend(page.runs);
-        omitted += page.omitted_step_count;
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            break;
+fn select(
+    session: &Session,
+    run: &str,
+    path: Option<&Path>,
+) -> Result<v1::ArtifactSelector, Error> {
+    let RunTarget { run, path: step, attempt } = session.resolve(run)?;
+    if attempt.is_some() {
+        return Err(Error::new(Code::Usage, "only the last attempt of a step has artifacts")
+            .with_help("name the step without an attempt: RUN/STEP"));
+    }
+    Ok(artifacts::selector(&run, step.as_deref(), path.unwrap_or(Path::new(""))))
+}
+
+/// Looks up an argument of the form `RUN[/STEP]:PATH`; None if it has another form.
+fn find(session: &Session, argument: &Path) -> Result<Option<v1::Artifact>, Error> {
+    let mut parts = argument.as_os_str().as_bytes().splitn(2, |byte| *byte == b':');
+    let (Some(run), Some(path)) = (parts.next(), parts.next()) else { return Ok(None) };
+    let (run, path) = (String::from_utf8_lossy(run), Path::new(OsStr::from_bytes(path)));
+    session.service.artifact(select(session, &run, Some(path))?).map(Some)
+}
+
+fn list(
+    session: &Session,
+    request: v1::ListArtifactsRequest,
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    let (with_hashes, mut out, mut is_first) = (request.recursive, stdout(), true);
+    for page in session.service.list_artifacts(request)? {
+        for artifact in page?.artifacts {
+            match output {
+                OutputFormat::Json => {
+                    let separator = if is_first { "[" } else { "," };
+                    write!(out, "{separator}\n  {}", render::artifact_json(&artifact))?;
+                }
+                OutputFormat::Table => {
+                    if is_first {
+                        writeln!(out, "{}", render::header(with_hashes))?;
+                    }
+                    writeln!(out, "{}", render::row(&artifact, with_hashes))?;
+                }
+            }
+            is_first = false;
         }
     }
-    runs.reverse();
-    let first = runs.iter().find_map(|run| run.producers.first()?.artifact.as_ref());
-    let artifact = first.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("no run produced {file}"))
-            .with_detail("lineage is only recorded for artifacts stored with `catalog: {put: …}`")
-    })?;
-    if omitted > 0 {
-        session.notices().warn(format!("{} not shown", format_count(omitted, "more step")));
-    }
-    if output == OutputFormat::Json {
-        let runs: Vec<Json> = runs.iter().map(lineage_json).collect();
-        return Ok(print_json(&json!({ "artifact": artifact_json(artifact), "runs": runs }))?);
-    }
-    let mut out = stdout();
-    writeln!(out, "{}  {}", escaped(&artifact.path), escaped(&artifact.sha256))?;
-    for run in &runs {
-        for producer in &run.producers {
-            let inputs = producer.inputs.iter().map(|it| format!("{} {:.8}", it.path, it.sha256));
-            let inputs = Vec::from_iter(BTreeSet::from_iter(inputs)).join(", ");
-            let from = if inputs.is_empty() { "" } else { "  from " };
-            let step = escaped(&producer.step);
-            writeln!(out, "  produced by {}/{step}{from}{}", run.run_id, escaped(&inputs))?;
-        }
-    }
-    for run in &runs {
-        for step in &run.consumers {
-            writeln!(out, "  used by {}/{}", run.run_id, escaped(step))?;
-        }
+    match output {
+        OutputFormat::Json => writeln!(out, "{}", if is_first { "[]" } else { "\n]" })?,
+        OutputFormat::Table if is_first => session.hint("no artifacts"),
+        OutputFormat::Table => {}
     }
     Ok(out.flush()?)
 }
 
-fn lineage_json(run: &v1::RunLineage) -> Json {
-    let producers = run.producers.iter().map(|producer| {
-        let inputs: Vec<Json> = producer.inputs.iter().map(artifact_json).collect();
-        json!({ "step": producer.step, "inputs": inputs })
-    });
-    let producers: Vec<Json> = producers.collect();
-    json!({ "run_id": run.run_id, "producers": producers, "consumers": run.consumers })
-}
-
-fn artifact_json(artifact: &v1::Artifact) -> Json {
-    json!({ "path": artifact.path, "sha256": artifact.sha256, "size": artifact.size })
-}
-
-/// Resolves `RUN:FILE` or a file in the working directory. Anything else is taken as a hash.
-fn sha256_of(session: &Session, argument: &str) -> Result<String, Error> {
-    if let Some((run, path)) = argument.split_once(':') {
-        return Ok(session.service.artifact(&session.service.resolve(run)?, path)?.sha256);
+fn print_report(
+    session: &Session,
+    report: &download::DownloadReport,
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    let download::DownloadReport { files, bytes, unchanged, skipped, skip_reason } = report;
+    if let Some(Error { message, details, .. }) = skip_reason {
+        let (count, details) = (format_count(*skipped, "file"), details.join("; "));
+        session.notices().warn(format!("skipped {count}; {message}: {details}"));
     }
+    if output == OutputFormat::Json {
+        let json =
+            json!({ "files": files, "bytes": bytes, "unchanged": unchanged, "skipped": skipped });
+        return Ok(print_json(&json)?);
+    }
+    let rest = if *unchanged > 0 { format!(" ({unchanged} up to date)") } else { String::new() };
+    let (files, bytes) = (format_count(*files, "file"), format_bytes(*bytes));
+    Ok(print_line(format!("downloaded {files}, {bytes}{rest}"))?)
+}
+
+fn cat(session: &Session, selector: v1::ArtifactSelector) -> Result<(), Failure> {
+    let request = v1::ReadArtifactRequest { selector: Some(selector), offset: 0, length: None };
+    let mut out = stdout();
+    for chunk in session.service.read_artifact(request)? {
+        out.write_all(&chunk?.data)?;
+    }
+    Ok(out.flush()?)
+}
+
+fn get_values(session: &Session, to: &Path) -> Result<(), Failure> {
+    let values: Option<Vec<Json>> = serde_json::from_reader(io::stdin().lock()).ok();
+    let values: Option<Vec<DataRef>> =
+        values.and_then(|values| values.iter().map(DataRef::from_json).collect());
+    let invalid = || Error::new(Code::Usage, "expected a list of file and directory values");
+    for (index, data) in values.ok_or_else(invalid)?.iter().enumerate() {
+        download::download_reference(&*session.service, data, &to.join(index.to_string()))?;
+    }
+    Ok(())
+}
+
+fn print_lineage(session: &Session, file: &Path, output: OutputFormat) -> Result<(), Failure> {
+    let (runs, omitted) = lineage::collect(&*session.service, &sha256_of(session, file)?)?;
+    let first = runs.iter().find_map(|run| run.producers.first()?.artifact.as_ref());
+    let artifact = first.ok_or_else(|| {
+        Error::new(Code::NotFound, format!("no run produced {}", display_path(file)))
+            .with_detail("lineage is recorded for artifacts, and for `file` and `dir` parameters")
+    })?;
+    if omitted > 0 {
+        session.notices().warn(format!("{} not shown", format_count(omitted, "more step")));
+    }
+    Ok(match output {
+        OutputFormat::Json => print_json(&render::lineage_json(artifact, &runs)),
+        OutputFormat::Table => print_lines(render::lineage_lines(artifact, &runs)),
+    }?)
+}
+
+/// Resolves a local path or `RUN[/STEP]:PATH`. Anything else is taken as a hash.
+fn sha256_of(session: &Session, argument: &Path) -> Result<String, Error> {
     let path = session.project.root().join(argument);
-    if !path.is_file() {
-        return Ok(argument.to_owned());
+    if path.is_file() || path.is_dir() {
+        return Ok(lineage::hash_local(&path)?.to_string());
     }
-    let digest = File::open(&path).and_then(hash);
-    digest.map(|it| it.to_string()).map_err(|error| Error::storage("read", &path, &error))
+    match find(session, argument)? {
+        Some(artifact) if artifact.sha256.is_empty() => {
+            let message = format!("`{}` was not stored as one directory", artifact.path);
+            Err(Error::new(Code::Usage, message)
+                .with_help("name a file in it, or the directory that a step has put"))
+        }
+        Some(artifact) => Ok(artifact.sha256),
+        None => Ok(display_path(argument)),
+    }
 }
 
-/// Prints the paths of artifacts in the local catalog, after downloading those that it lacks.
-fn paths(session: &Session, files: &[String], output: OutputFormat) -> Result<(), Failure> {
-    let digest = |file: &String| {
-        Digest::from_hex(&sha256_of(session, file)?).ok_or_else(|| {
+/// Prints the paths of files in the local catalog, after downloading those that it lacks.
+fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(), Failure> {
+    let (service, catalog) = (&*session.service, session.directory.catalog()?);
+    let digest = |file: &PathBuf| Digest::from_hex(file.to_str()?);
+    // One request usually gets all hashes. If not, the loop below finds out which one is missing.
+    match service.download_blobs(&Vec::from_iter(files.iter().filter_map(digest)), catalog) {
+        Err(error) if error.code != Code::NotFound => return Err(error.into()),
+        _ => {}
+    }
+    let store = |file: &PathBuf| {
+        if let Some(artifact) = find(session, file)? {
+            return download::store_file(service, &artifacts::stored_content(&artifact)?, catalog);
+        }
+        let blob = digest(file).ok_or_else(|| {
+            let file = display_path(file);
             Error::new(
                 Code::Usage,
-                format!("invalid artifact {file}: expected RUN:FILE or a SHA-256"),
+                format!("invalid artifact {file}: expected RUN:PATH or a SHA-256"),
             )
-            .with_help("dagmar catalog path RUN:FILE")
-        })
+            .with_help("dagmar catalog path RUN:PATH")
+        })?;
+        download::store_blob(service, blob, catalog)
     };
-    let blobs = files.iter().map(digest).collect::<Result<Vec<Digest>, Error>>()?;
-    let catalog = session.directory.catalog()?;
-    session.service.download_blobs(&blobs, catalog)?;
-    // Opening a blob verifies it.
-    let path = |blob| catalog.read(blob).map(|_| catalog.path(blob).display().to_string());
-    let paths = blobs.into_iter().map(path).collect::<Result<Vec<String>, Error>>()?;
+    let paths = files.iter().map(|file| store(file).map(|path| path.display().to_string()));
+    let paths = paths.collect::<Result<Vec<String>, Error>>()?;
     match output {
         OutputFormat::Json => print_json(&json!(paths))?,
         OutputFormat::Table => print_lines(paths)?,

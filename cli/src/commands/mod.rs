@@ -126,7 +126,7 @@ pub enum Command {
     /// Open the web UI
     Ui(ui::UiArguments),
 
-    /// Find artifacts, trace their lineage, and delete unused ones
+    /// List and download artifacts, trace their lineage, and delete unused ones
     Catalog(catalog::CatalogArguments),
     /// Rerun a past run with its recorded code, and compare the results
     Reproduce(reproduce::ReproduceArguments),

@@ -1,6 +1,7 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
 mod artifacts;
+pub mod catalog;
 pub mod coordinators;
 pub mod diff;
 pub mod error;

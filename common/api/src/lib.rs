@@ -3,6 +3,7 @@
 //! Clients use the same trait for a directory and for a cluster. `dagmar_runs::Runs` implements
 //! the operations, and `dagmar_client::Client` forwards them over gRPC.
 
+pub mod artifacts;
 mod local_worker;
 mod notices;
 mod retry;
@@ -12,9 +13,11 @@ mod start;
 mod step_filter;
 mod workers;
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
+use artifacts::{ArtifactChunks, ArtifactPages};
 use crossbeam_channel::Receiver;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -87,8 +90,18 @@ pub trait RunService: RunAccess {
 
     fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error>;
 
-    /// Looks up the artifact that a run stored last under a path.
-    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error>;
+    /// Streams a listing of the artifacts of a run or a step.
+    fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error>;
+
+    /// Looks up one file or directory, following links.
+    fn artifact(&self, selector: v1::ArtifactSelector) -> Result<v1::Artifact, Error>;
+
+    /// Streams the content of one file.
+    fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error>;
+
+    /// Opens verified blobs. Those on another machine are downloaded to unnamed files in
+    /// `spool_dir`, which leave nothing behind.
+    fn open_blobs(&self, blobs: &[Digest], spool_dir: &Path) -> Result<Vec<File>, Error>;
 
     /// Returns one page of the steps that produced or consumed an artifact.
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error>;

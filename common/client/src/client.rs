@@ -6,6 +6,7 @@ mod cluster;
 mod follow;
 mod run_log;
 mod schedules;
+mod spool;
 mod workers;
 
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
     ApprovalRequest, JsonChunks, LocalWorker, Notices, ReproduceRequest, ResultReuse, RetryRequest,
     RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
@@ -460,11 +462,27 @@ impl RunService for Client {
         self.analyze(request, async |mut rpc, request| rpc.get_metrics(request).await)
     }
 
-    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error> {
-        let request = v1::GetArtifactRequest { run_id: run.to_string(), path: path.to_owned() };
+    fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
+        let stream =
+            self.analyze(request, async |mut rpc, request| rpc.list_artifacts(request).await)?;
+        Ok(Box::new(self.messages(stream)))
+    }
+
+    fn artifact(&self, selector: v1::ArtifactSelector) -> Result<v1::Artifact, Error> {
+        let request = v1::GetArtifactRequest { selector: Some(selector) };
         let response =
             self.analyze(request, async |mut rpc, request| rpc.get_artifact(request).await)?;
         response.artifact.ok_or_else(|| malformed_error(MalformedMessage("artifact")))
+    }
+
+    fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
+        let stream =
+            self.analyze(request, async |mut rpc, request| rpc.read_artifact(request).await)?;
+        Ok(Box::new(self.messages(stream)))
+    }
+
+    fn open_blobs(&self, blobs: &[Digest], spool_dir: &Path) -> Result<Vec<std::fs::File>, Error> {
+        self.spool(blobs, spool_dir)
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {

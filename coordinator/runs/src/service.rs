@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
     ApprovalRequest, JsonChunks, LocalWorker, ReproduceRequest, RetryRequest, RunAccess, RunLog,
     RunService, StartMode, StartedRun, SubmitRequest,
@@ -24,7 +25,7 @@ use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
 use crate::{
-    RunBackend, blobs, diff, dry_run, gc, lifecycle, lineage, metrics, remove, reproduce, resolve,
+    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, metrics, remove, reproduce, resolve,
     retry, run_log_json,
 };
 
@@ -104,12 +105,24 @@ impl<B: RunBackend> RunService for Runs<B> {
         metrics::collect(self.run_log(run)?)
     }
 
-    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error> {
-        lineage::find_artifact(self.run_log(run)?, path)
+    fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
+        catalog::list(self, request)
+    }
+
+    fn artifact(&self, selector: v1::ArtifactSelector) -> Result<v1::Artifact, Error> {
+        catalog::find(self, &selector)
+    }
+
+    fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
+        catalog::read(self, request)
+    }
+
+    fn open_blobs(&self, blobs: &[Digest], _: &Path) -> Result<Vec<std::fs::File>, Error> {
+        blobs.iter().map(|blob| self.0.open_blob(*blob)).collect()
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        lineage::search(self, &request)
+        catalog::lineage::search(self, &self.0, &request)
     }
 
     fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error> {

@@ -25,6 +25,7 @@ use MethodAccess::{Public, Roles};
 
 pub const RENEW: &str = "/dagmar.v1.AccessService/RenewCertificate";
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
+const READ_ARTIFACT: &str = "/dagmar.v1.RunService/ReadArtifact";
 /// The methods that need the shared store.
 pub const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 
@@ -48,7 +49,9 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/RemoveRuns", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/CollectGarbage", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/DiffRuns", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/ListArtifacts", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetArtifact", Roles(VIEWERS)),
+    (READ_ARTIFACT, Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetLineage", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetMetrics", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetRunLog", Roles(VIEWERS)),
@@ -104,6 +107,7 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
     if web::is_static_asset(path) {
         return Some(Public);
     }
+    let path = if web::is_download(path) { READ_ARTIFACT } else { path };
     METHOD_ACCESS.iter().find(|(method, _)| *method == path).map(|(_, access)| *access)
 }
 
@@ -131,7 +135,9 @@ pub fn is_leader_only(path: &str) -> bool {
 /// Streams on which a healthy client may send nothing for hours.
 const IDLE_STREAMS: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
 /// All other streaming methods, except those of peers.
-const STREAMS: [&str; 10] = [
+const STREAMS: [&str; 12] = [
+    "/dagmar.v1.RunService/ListArtifacts",
+    READ_ARTIFACT,
     "/dagmar.v1.RunService/GetRun",
     "/dagmar.v1.RunService/GetRunLog",
     "/dagmar.v1.RunService/WatchRun",
@@ -149,7 +155,7 @@ pub fn may_idle(path: &str) -> bool {
 }
 
 pub fn is_stream(path: &str) -> bool {
-    may_idle(path) || STREAMS.contains(&path)
+    may_idle(path) || STREAMS.contains(&path) || web::is_download(path)
 }
 
 impl MethodAccess {

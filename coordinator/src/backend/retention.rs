@@ -28,6 +28,10 @@ impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.blobs.open_file(blob)
     }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.blobs.prefetch(blobs)
+    }
 }
 
 impl Retention for ClusterBackend {

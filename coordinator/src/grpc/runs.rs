@@ -103,6 +103,8 @@ impl RunGrpc {
 impl run_service_server::RunService for RunGrpc {
     type GetRunStream = ResponseStream<v1::GetRunResponse>;
     type GetRunLogStream = ResponseStream<v1::GetRunLogResponse>;
+    type ListArtifactsStream = ResponseStream<v1::ListArtifactsResponse>;
+    type ReadArtifactStream = ResponseStream<v1::ReadArtifactResponse>;
     type WatchRunStream = ResponseStream<v1::WatchRunResponse>;
     type ReadLogsStream = ResponseStream<v1::ReadLogsResponse>;
 
@@ -279,14 +281,31 @@ impl run_service_server::RunService for RunGrpc {
         self.analyze(move |runs| runs.metrics(&run)).await
     }
 
+    async fn list_artifacts(
+        &self,
+        request: Request<v1::ListArtifactsRequest>,
+    ) -> Result<Response<Self::ListArtifactsStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let pages = self.analyze(|runs| runs.list_artifacts(request)).await?;
+        Ok(pages.map(|pages| stream_blocking(extensions, pages)))
+    }
+
     async fn get_artifact(
         &self,
         request: Request<v1::GetArtifactRequest>,
     ) -> Result<Response<v1::GetArtifactResponse>, Status> {
-        let request = request.into_inner();
-        let run = parse_run_id(&request.run_id)?;
-        let artifact = self.blocking(move |runs| runs.artifact(&run, &request.path)).await?;
+        let selector = request.into_inner().selector.unwrap_or_default();
+        let artifact = self.blocking(|runs| runs.artifact(selector)).await?;
         Ok(Response::new(v1::GetArtifactResponse { artifact: Some(artifact) }))
+    }
+
+    async fn read_artifact(
+        &self,
+        request: Request<v1::ReadArtifactRequest>,
+    ) -> Result<Response<Self::ReadArtifactStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let chunks = self.blocking(|runs| runs.read_artifact(request)).await?;
+        Ok(Response::new(stream_blocking(extensions, chunks)))
     }
 
     async fn get_lineage(

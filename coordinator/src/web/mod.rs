@@ -1,6 +1,7 @@
-//! The HTTP endpoints: the web UI, and every API method as JSON.
+//! The HTTP endpoints: the web UI, downloads of artifacts, and every API method as JSON.
 
 mod csp;
+mod download;
 
 use std::sync::LazyLock;
 
@@ -11,16 +12,18 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dagmar_proto::json;
+pub use download::is_download;
 use tonic::body::Body;
 
 /// The web UI's JavaScript modules, by import name.
-const MODULES: [(&str, &str); 16] = [
+const MODULES: [(&str, &str); 17] = [
     ("preact", include_str!("../../../web/vendor/preact.js")),
     ("preact/hooks", include_str!("../../../web/vendor/hooks.js")),
     ("htm", include_str!("../../../web/vendor/htm.js")),
     ("ui/api", include_str!("../../../web/src/api.js")),
     ("ui/format", include_str!("../../../web/src/format.js")),
     ("ui/components", include_str!("../../../web/src/components.js")),
+    ("ui/artifacts", include_str!("../../../web/src/artifacts.js")),
     ("ui/runs", include_str!("../../../web/src/runs.js")),
     ("ui/timeline", include_str!("../../../web/src/timeline.js")),
     ("ui/logs", include_str!("../../../web/src/logs.js")),
@@ -44,7 +47,7 @@ const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
-const UI_METHODS: [&str; 21] = [
+const UI_METHODS: [&str; 22] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
@@ -57,6 +60,7 @@ const UI_METHODS: [&str; 21] = [
     "RunService/GetCaller",
     "RunService/GetProgress",
     "RunService/GetRun",
+    "RunService/ListArtifacts",
     "RunService/ListRuns",
     "RunService/PauseRun",
     "RunService/ReadLogs",
@@ -89,9 +93,10 @@ pub fn is_static_asset(path: &str) -> bool {
         || MODULES.iter().any(|(name, _)| path_of(name) == path)
 }
 
-/// Whether the web UI calls the method at this path.
+/// Whether the web UI calls the method at this path, or downloads from it.
 pub fn is_ui_method(path: &str) -> bool {
-    path.strip_prefix("/dagmar.v1.").is_some_and(|method| UI_METHODS.contains(&method))
+    is_download(path)
+        || path.strip_prefix("/dagmar.v1.").is_some_and(|method| UI_METHODS.contains(&method))
 }
 
 /// Adds the web UI to the methods, and makes them callable as JSON.
@@ -108,7 +113,8 @@ pub fn add_routes(methods: Router) -> Router {
         assets = assets
             .route(&path_of(name), get(async move || asset_response("text/javascript", text)));
     }
-    methods.layer(from_fn(json_gateway)).merge(assets)
+    let downloads = download::routes(methods.clone());
+    methods.layer(from_fn(json_gateway)).merge(assets).merge(downloads)
 }
 
 async fn json_gateway(request: Request, next: Next) -> Response {

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 const VERSION: &str = "3.1.0";
 
-/// Describes every method that [`super::transcode`] can call.
+/// Describes every method that [`super::transcode`] can call, and the download of artifacts.
 pub fn describe(pool: &DescriptorPool) -> Value {
     let mut schemas = Schemas::default();
     let mut paths = Map::new();
@@ -22,6 +22,7 @@ pub fn describe(pool: &DescriptorPool) -> Value {
             paths.insert(path, json!({ "post": operation(&mut schemas, &method) }));
         }
     }
+    paths.insert("/artifacts/{runId}/{path}".to_owned(), json!({ "get": download_operation() }));
     json!({
         "openapi": VERSION,
         "info": { "title": "Dagmar", "version": env!("CARGO_PKG_VERSION") },
@@ -54,6 +55,36 @@ fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
                 "description": "An error, with its code, message and suggested next steps.",
                 "content": { "application/json": { "schema": error_schema() } },
             },
+        },
+    })
+}
+
+fn download_operation() -> Value {
+    let parameter = |name: &str, location: &str, description: &str| {
+        json!({
+            "name": name, "in": location, "required": location == "path",
+            "description": description, "schema": { "type": "string" },
+        })
+    };
+    let content = json!({ "application/octet-stream": {} });
+    json!({
+        "operationId": "DownloadArtifact",
+        "tags": ["RunService"],
+        "description": "Downloads one file of a run. `HEAD` returns only the headers.",
+        "parameters": [
+            parameter("runId", "path", "The ID of the run."),
+            parameter("path", "path", "The path of the file, as ListArtifacts returns it."),
+            parameter("step", "query", "The path of a step; by default the whole run."),
+            parameter("Range", "header", "One range of bytes."),
+            parameter("If-Range", "header", "Ignores `Range` unless the file has this ETag."),
+            parameter("If-None-Match", "header", "The ETags of copies that the client has."),
+        ],
+        "responses": {
+            "200": { "description": "The file. Its ETag is its SHA-256.", "content": content },
+            "206": { "description": "The requested range.", "content": content },
+            "304": { "description": "The file matches `If-None-Match`." },
+            "416": { "description": "The range starts after the end of the file." },
+            "default": { "description": "An error." },
         },
     })
 }

@@ -1,5 +1,6 @@
 //! The JSON run log, diffs, metrics, artifacts and lineage.
 
+use dagmar_api::artifacts::selector;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_proto::v1;
@@ -91,9 +92,10 @@ fn artifacts_are_traced_and_downloaded() {
     on_each_backend(PIPELINE, |target| {
         let service = &*target.service;
         let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
-        let (raw, blob) = (service.artifact(&first, "raw.csv").unwrap(), Digest::of(b"raw 1\n"));
+        let find = |path: &str| service.artifact(selector(&first, None, path.as_ref()));
+        let (raw, blob) = (find("raw.csv").unwrap(), Digest::of(b"raw 1\n"));
         assert_eq!((&raw.sha256, raw.size), (&blob.to_string(), 6));
-        assert_eq!(service.artifact(&first, "other.csv").unwrap_err().code, Code::NotFound);
+        assert_eq!(find("other.csv").unwrap_err().code, Code::NotFound);
 
         let lineage = |prefix: &str| {
             let request =

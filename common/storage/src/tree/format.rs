@@ -6,8 +6,9 @@
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::vec;
 
 use bincode::{Decode, Encode};
 use dagmar_common::data::{BucketObject, FileContent, FileLocation, Pack};
@@ -132,31 +133,79 @@ fn for_each_in_nodes(
     on_leaf: &mut dyn FnMut(Digest),
     visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut validator = Validator::default();
-    let mut visit_leaf = |leaf: Leaf| {
-        leaf.into_entries().try_for_each(|entry| {
+    let mut reader = EntryReader::open(source, root, path)?;
+    reader.leaves.as_slice().iter().copied().for_each(on_leaf);
+    while let Some(entry) = reader.next(source)? {
+        visit(entry)?;
+    }
+    Ok(())
+}
+
+/// Reads the entries at, above or below a path, one leaf at a time.
+pub(super) struct EntryReader {
+    path: PathBuf,
+    /// The leaves that are still needed.
+    leaves: vec::IntoIter<Digest>,
+    is_prefetched: bool,
+    entries: vec::IntoIter<Entry>,
+    /// The number of entries that are in memory.
+    pub loaded: usize,
+    validator: Validator,
+}
+
+impl EntryReader {
+    pub fn open(source: &dyn BlobSource, root: Digest, path: &Path) -> Result<Self, Error> {
+        let mut reader = EntryReader {
+            path: path.to_owned(),
+            leaves: vec::IntoIter::default(),
+            is_prefetched: false,
+            entries: vec::IntoIter::default(),
+            loaded: 0,
+            validator: Validator::default(),
+        };
+        let leaves = match read_node(source, root)? {
+            Node::Leaf(leaf) => return reader.load(leaf).map(|()| reader),
+            Node::Branch(leaves) => leaves,
+        };
+        let is_needed = |index: &usize| {
+            let (first, next) = (path_of(&leaves[*index].0), leaves.get(index + 1));
+            let contains =
+                |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
+            first.starts_with(path) || path.ancestors().any(contains)
+        };
+        let needed = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1);
+        reader.leaves = needed.collect::<Vec<_>>().into_iter();
+        Ok(reader)
+    }
+
+    pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
+        loop {
+            if let Some(entry) = self.entries.next() {
+                return Ok(Some(entry));
+            }
+            if !std::mem::replace(&mut self.is_prefetched, true) && self.leaves.len() > 0 {
+                source.prefetch(self.leaves.as_slice())?;
+            }
+            let Some(blob) = self.leaves.next() else { return Ok(None) };
+            match read_node(source, blob)? {
+                Node::Leaf(leaf) if !leaf.entries.is_empty() => self.load(leaf)?,
+                _ => return Err(invalid(format!("blob {blob} is not a part of a listing"))),
+            }
+        }
+    }
+
+    fn load(&mut self, leaf: Leaf) -> Result<(), Error> {
+        let mut related = Vec::new();
+        for entry in leaf.into_entries() {
             let entry = entry?;
-            validator.check(&entry)?;
-            let is_related = entry.path.starts_with(path) || path.starts_with(&entry.path);
-            if is_related { visit(entry) } else { Ok(()) }
-        })
-    };
-    let leaves = match read_node(source, root)? {
-        Node::Leaf(leaf) => return visit_leaf(leaf),
-        Node::Branch(leaves) => leaves,
-    };
-    let is_needed = |index: &usize| {
-        let (first, next) = (path_of(&leaves[*index].0), leaves.get(index + 1));
-        let contains = |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
-        first.starts_with(path) || path.ancestors().any(contains)
-    };
-    let needed: Vec<Digest> = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1).collect();
-    needed.iter().copied().for_each(on_leaf);
-    source.prefetch(&needed)?;
-    needed.into_iter().try_for_each(|blob| match read_node(source, blob)? {
-        Node::Leaf(leaf) if !leaf.entries.is_empty() => visit_leaf(leaf),
-        _ => Err(invalid(format!("blob {blob} is not a part of a listing"))),
-    })
+            self.validator.check(&entry)?;
+            if entry.path.starts_with(&self.path) || self.path.starts_with(&entry.path) {
+                related.push(entry);
+            }
+        }
+        (self.loaded, self.entries) = (related.len(), related.into_iter());
+        Ok(())
+    }
 }
 
 fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {

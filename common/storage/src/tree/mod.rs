@@ -9,6 +9,7 @@
 
 mod contents;
 mod format;
+mod layers;
 mod overlay;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
 pub use format::{for_each_entry, visit_blobs};
+pub use layers::{Layer, LayerContent, Overlay};
 pub use overlay::{overlay, select};
 use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};
@@ -33,6 +35,9 @@ pub use walk::{Found, Unsupported, Walk};
 pub use write::{BlobSink, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter};
 
 use crate::BlobSource;
+
+/// The number of links that one lookup follows, as in Linux.
+pub const LINKS_MAX: usize = 40;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
@@ -130,8 +135,6 @@ impl Tree {
 
     /// The path without links. None if links form a loop.
     fn follow_links(&self, path: &Path) -> Option<PathBuf> {
-        /// As in Linux.
-        const LINKS_MAX: usize = 40;
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
             let link = path.ancestors().find_map(|ancestor| match &self.get(ancestor)?.kind {
@@ -139,15 +142,7 @@ impl Tree {
                 _ => None,
             });
             let Some((link, target)) = link else { return Some(path) };
-            let mut resolved = link.parent()?.to_owned();
-            for component in target.components().chain(path.strip_prefix(link).ok()?.components()) {
-                match component {
-                    Component::ParentDir => _ = resolved.pop(),
-                    Component::Normal(name) => resolved.push(name),
-                    _ => {}
-                }
-            }
-            path = resolved;
+            path = through_link(&path, link, target);
         }
         None
     }
@@ -250,6 +245,19 @@ impl Validator {
         path.as_ref().clone_into(self.previous.get_or_insert_default());
         Ok(())
     }
+}
+
+/// Rewrites a path that is at or below `link`, so that it no longer leads through that link.
+pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
+    let mut resolved = link.parent().unwrap_or(link).to_owned();
+    for component in target.components().chain(path.components().skip(link.iter().count())) {
+        match component {
+            Component::ParentDir => _ = resolved.pop(),
+            Component::Normal(name) => resolved.push(name),
+            _ => {}
+        }
+    }
+    resolved
 }
 
 /// Whether a link points inside its directory tree. `..` is allowed only at the start, because

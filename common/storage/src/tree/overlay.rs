@@ -5,7 +5,7 @@ use std::path::Path;
 use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::error::Error;
 
-use super::{Entry, EntryKind, Tree, for_each_entry};
+use super::{Entry, EntryKind, Layer, Overlay, Tree};
 use crate::BlobSource;
 
 /// The entries at or below `path`, relative to the directory of the step.
@@ -51,56 +51,7 @@ pub fn select(
 
 /// The visible entries at, above or below `path`.
 fn combine(source: &dyn BlobSource, artifacts: &[Artifact], path: &Path) -> Result<Tree, Error> {
-    let related = || artifacts.iter().filter(|artifact| artifact.overlaps(path));
-    let roots = related().filter_map(|artifact| match artifact {
-        Artifact::Tree(artifact) => Some(artifact.tree.root),
-        Artifact::File(_) => None,
-    });
-    source.prefetch(&roots.collect::<Vec<_>>())?;
-    let mut layered: Vec<(Entry, u32)> = Vec::new();
-    for (artifact, layer) in related().zip(0..) {
-        let artifact = match artifact {
-            Artifact::File(file) => {
-                layered.push((Entry::file(&*file.path, file.content()), layer));
-                continue;
-            }
-            Artifact::Tree(artifact) => artifact,
-        };
-        let base = Path::new(&*artifact.base);
-        if base != Path::new("") {
-            layered.push((Entry { path: base.into(), kind: EntryKind::EmptyDir }, layer));
-        }
-        let inner = path.strip_prefix(base).unwrap_or(Path::new(""));
-        for_each_entry(source, artifact.tree.root, inner, &mut |Entry { path, kind }| {
-            layered.push((Entry { path: base.join(path).into(), kind }, layer));
-            Ok(())
-        })?;
-    }
-    layered.sort_unstable_by(|a, b| (&a.0.path, a.1).cmp(&(&b.0.path, b.1)));
-    let is_visible = visibility(&layered);
-    let mut is_visible = is_visible.into_iter();
-    layered.retain(|_| is_visible.next() == Some(true));
-    Ok(Tree { entries: layered.into_iter().map(|(entry, _)| entry).collect() })
-}
-
-/// Which entries remain. They are sorted by path, then by layer.
-fn visibility(layered: &[(Entry, u32)]) -> Vec<bool> {
-    let mut is_visible = vec![false; layered.len()];
-    // The entries at or above the current path, each with the lowest layer that it leaves visible.
-    let mut above: Vec<(usize, u32)> = Vec::new();
-    for (index, (entry, layer)) in layered.iter().enumerate() {
-        while above.pop_if(|(upper, _)| !entry.path.starts_with(&layered[*upper].0.path)).is_some()
-        {
-        }
-        let floor = above.last().map_or(0, |(_, floor)| *floor);
-        if *layer < floor {
-            continue;
-        }
-        if let Some((upper, _)) = above.last() {
-            is_visible[*upper] = false;
-        }
-        is_visible[index] = true;
-        above.push((index, if entry.kind == EntryKind::EmptyDir { floor } else { *layer }));
-    }
-    is_visible
+    let mut overlay = Overlay::new(source, artifacts.iter().map(Layer::from), path)?;
+    let entries = std::iter::from_fn(|| overlay.next(source).transpose());
+    Ok(Tree { entries: entries.collect::<Result<_, _>>()? })
 }

@@ -55,9 +55,11 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/GetProgress            .vsoa..
 /dagmar.v1.RunService/GetRun                 .vsoa..
 /dagmar.v1.RunService/GetRunLog              .vsoa..
+/dagmar.v1.RunService/ListArtifacts          .vsoa..
 /dagmar.v1.RunService/ListRuns               .vsoa..
 /dagmar.v1.RunService/PauseRun               ..soa..
 /dagmar.v1.RunService/PlanRun                .vsoa..
+/dagmar.v1.RunService/ReadArtifact           .vsoa..
 /dagmar.v1.RunService/ReadLogs               .vsoa..
 /dagmar.v1.RunService/RemoveRuns             ...oa..
 /dagmar.v1.RunService/ReproduceRun           ..soa..
@@ -188,6 +190,13 @@ fn every_streaming_method_counts_as_a_stream() {
             }
         }
     }
+}
+
+#[test]
+fn downloads_are_authorized_like_logs() {
+    let (download, logs) = ("/artifacts/r/out/a.csv", "/dagmar.v1.RunService/ReadLogs");
+    assert_eq!(roles::required_access(download), roles::required_access(logs));
+    assert!(roles::is_stream(download));
 }
 
 #[tokio::test]

@@ -1,0 +1,128 @@
+//! Listings and lineage of artifacts. Columns have fixed widths, since a listing is streamed.
+
+use std::collections::BTreeSet;
+
+use dagmar_api::artifacts::path_from_wire;
+use dagmar_common::data::display_path;
+use dagmar_common::record::display::{format_bytes, format_count};
+use dagmar_proto::v1::{self, ArtifactKind};
+use serde_json::{Value as Json, json};
+
+use super::text::escaped;
+
+pub fn header(with_hashes: bool) -> String {
+    columns("SIZE", if with_hashes { "SHA-256" } else { "FILES" }, "PATH", with_hashes)
+}
+
+pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
+    let (kind, mut name) = (artifact.kind(), name_of(artifact));
+    if kind == ArtifactKind::Link {
+        name += &format!(" -> {}", link_target(artifact));
+    } else if !artifact.url.is_empty() {
+        name += &format!("  (at {})", artifact.url);
+    } else if artifact.hash_only {
+        name += "  (hash only)";
+    } else if kind == ArtifactKind::Object {
+        name += "  (Python object)";
+    }
+    let size = if kind == ArtifactKind::Link { String::new() } else { format_bytes(artifact.size) };
+    let second = match kind {
+        _ if with_hashes => format!("{:.12}", artifact.sha256),
+        ArtifactKind::Directory => artifact.file_count.to_string(),
+        _ => String::new(),
+    };
+    escaped(&columns(&size, &second, &name, with_hashes))
+}
+
+fn columns(size: &str, second: &str, name: &str, with_hashes: bool) -> String {
+    if with_hashes {
+        format!("{size:>10}  {second:<12}  {name}")
+    } else {
+        format!("{size:>10}  {second:>7}  {name}")
+    }
+}
+
+fn name_of(artifact: &v1::Artifact) -> String {
+    match artifact.kind() {
+        ArtifactKind::Directory if artifact.path.is_empty() => "./".to_owned(),
+        ArtifactKind::Directory => format!("{}/", artifact.path),
+        _ => artifact.path.clone(),
+    }
+}
+
+fn link_target(artifact: &v1::Artifact) -> String {
+    display_path(path_from_wire("", &artifact.link_target))
+}
+
+/// Keys that do not apply are left out.
+pub fn artifact_json(artifact: &v1::Artifact) -> Json {
+    let (kind, key, value) = match artifact.kind() {
+        ArtifactKind::Directory => ("dir", "files", json!(artifact.file_count)),
+        ArtifactKind::Link => ("link", "target", json!(link_target(artifact))),
+        ArtifactKind::Object => ("object", "executable", json!(false)),
+        _ => ("file", "executable", json!(artifact.executable)),
+    };
+    let mut json = json!({ "path": artifact.path, "type": kind, "size": artifact.size });
+    json[key] = value;
+    for (key, text) in [("sha256", &artifact.sha256), ("url", &artifact.url)] {
+        if !text.is_empty() {
+            json[key] = json!(text);
+        }
+    }
+    if artifact.hash_only {
+        json["hash_only"] = json!(true);
+    }
+    if !artifact.raw_path.is_empty() {
+        json["path_bytes"] = json!(artifact.raw_path);
+    }
+    json
+}
+
+pub fn lineage_lines(artifact: &v1::Artifact, runs: &[v1::RunLineage]) -> Vec<String> {
+    let mut lines = vec![format!("{}  {}", name_of(artifact), artifact.sha256)];
+    for v1::RunLineage { run_id, producers, .. } in runs {
+        lines.extend(producers.iter().map(|producer| match &producer.artifact {
+            Some(input) if producer.step.is_empty() => {
+                format!("  input of {run_id}  as {}", name_of(input))
+            }
+            _ => format!("  produced by {run_id}/{}{}", producer.step, inputs_of(producer)),
+        }));
+    }
+    for v1::RunLineage { run_id, consumers, .. } in runs {
+        lines.extend(consumers.iter().map(|step| format!("  used by {run_id}/{step}")));
+    }
+    lines.iter().map(|line| escaped(line)).collect()
+}
+
+/// `  from a.csv 7d48e0d6, images/ (20 files) 09df32fd`, or nothing.
+fn inputs_of(producer: &v1::ArtifactProducer) -> String {
+    let describe = |input: &v1::Artifact| match input.kind() {
+        ArtifactKind::Directory => {
+            let files = format_count(input.file_count, "file");
+            format!("{} ({files}) {:.8}", name_of(input), input.sha256)
+        }
+        _ => format!("{} {:.8}", input.path, input.sha256),
+    };
+    let mut inputs = Vec::from_iter(BTreeSet::from_iter(producer.inputs.iter().map(describe)));
+    if producer.omitted_input_count > 0 {
+        inputs.push(format!("and {} more", producer.omitted_input_count));
+    }
+    if inputs.is_empty() { String::new() } else { format!("  from {}", inputs.join(", ")) }
+}
+
+pub fn lineage_json(artifact: &v1::Artifact, runs: &[v1::RunLineage]) -> Json {
+    let producer_json = |producer: &v1::ArtifactProducer| {
+        let inputs: Vec<Json> = producer.inputs.iter().map(artifact_json).collect();
+        json!({
+            "step": (!producer.step.is_empty()).then_some(&producer.step),
+            "path": producer.artifact.as_ref().map(|artifact| &artifact.path),
+            "inputs": inputs,
+            "omitted_inputs": producer.omitted_input_count,
+        })
+    };
+    let run_json = |run: &v1::RunLineage| {
+        let producers: Vec<Json> = run.producers.iter().map(producer_json).collect();
+        json!({ "run_id": run.run_id, "producers": producers, "consumers": run.consumers })
+    };
+    json!({ "artifact": artifact_json(artifact), "runs": Vec::from_iter(runs.iter().map(run_json)) })
+}

@@ -1,0 +1,46 @@
+//! Downloads blobs to unnamed files, for readers that keep no copy.
+
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_proto::convert::digest_bytes;
+use dagmar_proto::v1;
+use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::hash;
+
+use super::ANALYSIS_TIMEOUT;
+use crate::Client;
+
+impl Client {
+    pub(super) fn spool(&self, blobs: &[Digest], dir: &Path) -> Result<Vec<File>, Error> {
+        let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+        let mut service = BlobServiceClient::new(self.connection());
+        let get = |_| async move { service.get_blobs(request).await };
+        let mut chunks = self.call_with_timeout(ANALYSIS_TIMEOUT, get)?;
+        // No time limit: the coordinator verifies a large blob before it sends the first chunk.
+        let mut next =
+            || self.runtime.block_on(chunks.message()).map_err(|it| self.target.to_error(&it));
+        let to_error = |error| Error::storage("write to", dir, &error);
+        let receive = |blob: &Digest| {
+            let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;
+            while let Some(chunk) = next()? {
+                file.write_all(&chunk.data).map_err(to_error)?;
+                if chunk.is_last {
+                    break;
+                }
+            }
+            if file.rewind().and_then(|()| hash(&file)).map_err(to_error)? != *blob {
+                return Err(Error::new(
+                    Code::Damaged,
+                    format!("blob {blob} was damaged in transit"),
+                )
+                .with_help("rerun the command"));
+            }
+            file.rewind().map(|()| file).map_err(to_error)
+        };
+        blobs.iter().map(receive).collect()
+    }
+}

@@ -1,0 +1,183 @@
+//! Overlays files and trees by path, as a stream.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::{DataRef, FileContent, FileLocation, TreeRef};
+use dagmar_common::error::Error;
+use dagmar_common::limits::TREE_ENTRIES_MAX;
+
+use super::format::EntryReader;
+use super::{Entry, EntryKind, too_large};
+use crate::BlobSource;
+
+/// Trees that overlap are read side by side, each with one leaf in memory.
+const LOADED_ENTRIES_MAX: usize = 2 * TREE_ENTRIES_MAX;
+
+/// A file or a tree at a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Layer {
+    /// Empty only for a tree at the top.
+    pub path: PathBuf,
+    pub content: LayerContent,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LayerContent {
+    File(FileContent),
+    Tree(TreeRef),
+}
+
+impl Layer {
+    /// Whether the layer is at, above or below a path.
+    pub fn overlaps(&self, path: &Path) -> bool {
+        self.path.starts_with(path) || path.starts_with(&self.path)
+    }
+}
+
+impl From<&Artifact> for Layer {
+    fn from(artifact: &Artifact) -> Layer {
+        let content = match artifact {
+            Artifact::File(file) => LayerContent::File(file.content()),
+            Artifact::Tree(artifact) => LayerContent::Tree(artifact.tree),
+        };
+        Layer { path: artifact.path().into(), content }
+    }
+}
+
+impl From<&DataRef> for LayerContent {
+    fn from(reference: &DataRef) -> LayerContent {
+        match reference {
+            DataRef::File { content, .. } => LayerContent::File(content.clone()),
+            DataRef::Dir { tree, .. } => LayerContent::Tree(*tree),
+            DataRef::Object { blob, size, .. } => LayerContent::File(FileContent {
+                hash: *blob,
+                size: *size,
+                is_executable: false,
+                location: FileLocation::Blob,
+            }),
+        }
+    }
+}
+
+/// The visible entries at, above or below a path, in order.
+///
+/// The last layer that has a path wins. A file replaces a directory at the same path with all its
+/// content, and vice versa.
+pub struct Overlay {
+    path: PathBuf,
+    heads: BinaryHeap<Head>,
+    /// The entries at or above the current path, each with the lowest layer that it leaves visible.
+    above: Vec<(Box<Path>, usize)>,
+    /// The last visible entry. The next one hides it if it is at or below it.
+    pending: Option<Entry>,
+    loaded: usize,
+}
+
+/// The next entry of a layer.
+struct Head {
+    entry: Entry,
+    layer: usize,
+    rest: Rest,
+}
+
+enum Rest {
+    None,
+    /// A tree is opened only when the overlay reaches its path.
+    Closed(TreeRef),
+    Open(Box<(Box<Path>, EntryReader)>),
+}
+
+impl Overlay {
+    pub fn new(
+        source: &dyn BlobSource,
+        layers: impl Iterator<Item = Layer>,
+        path: &Path,
+    ) -> Result<Overlay, Error> {
+        let (mut heads, mut roots) = (BinaryHeap::new(), Vec::new());
+        for (layer, Layer { path, content }) in layers.filter(|it| it.overlaps(path)).enumerate() {
+            let (kind, rest) = match content {
+                LayerContent::File(content) => (EntryKind::File(content), Rest::None),
+                LayerContent::Tree(tree) => {
+                    roots.push(tree.root);
+                    (EntryKind::EmptyDir, Rest::Closed(tree))
+                }
+            };
+            heads.push(Head { entry: Entry { path: path.into(), kind }, layer, rest });
+        }
+        source.prefetch(&roots)?;
+        Ok(Overlay { path: path.to_owned(), heads, above: Vec::new(), pending: None, loaded: 0 })
+    }
+
+    pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
+        while let Some(Head { entry, layer, rest }) = self.heads.pop() {
+            self.advance(source, &entry.path, layer, rest)?;
+            while self.above.pop_if(|(upper, _)| !entry.path.starts_with(upper)).is_some() {}
+            let floor = self.above.last().map_or(0, |(_, floor)| *floor);
+            if layer < floor || entry.path.as_os_str().is_empty() {
+                continue;
+            }
+            let floor = if entry.kind == EntryKind::EmptyDir { floor } else { layer };
+            self.above.push((entry.path.clone(), floor));
+            let previous = self.pending.take().filter(|it| !entry.path.starts_with(&it.path));
+            self.pending = Some(entry);
+            if previous.is_some() {
+                return Ok(previous);
+            }
+        }
+        Ok(self.pending.take())
+    }
+
+    /// Queues the entry of a layer that follows the one at `current`.
+    fn advance(
+        &mut self,
+        source: &dyn BlobSource,
+        current: &Path,
+        layer: usize,
+        rest: Rest,
+    ) -> Result<(), Error> {
+        let mut open = match rest {
+            Rest::None => return Ok(()),
+            Rest::Closed(tree) => {
+                let inner = self.path.strip_prefix(current).unwrap_or(Path::new(""));
+                Box::new((current.into(), EntryReader::open(source, tree.root, inner)?))
+            }
+            Rest::Open(open) => {
+                self.loaded -= open.1.loaded;
+                open
+            }
+        };
+        let (base, reader) = &mut *open;
+        let Some(Entry { path, kind }) = reader.next(source)? else { return Ok(()) };
+        self.loaded += reader.loaded;
+        if self.loaded > LOADED_ENTRIES_MAX {
+            return Err(too_large());
+        }
+        let entry = Entry { path: base.join(path).into(), kind };
+        self.heads.push(Head { entry, layer, rest: Rest::Open(open) });
+        Ok(())
+    }
+}
+
+/// Reversed, so that the heap returns the first path, and then the lowest layer.
+impl Ord for Head {
+    fn cmp(&self, other: &Head) -> Ordering {
+        (&other.entry.path, other.layer).cmp(&(&self.entry.path, self.layer))
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Head) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Head {
+    fn eq(&self, other: &Head) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Head {}

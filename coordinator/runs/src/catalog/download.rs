@@ -1,0 +1,353 @@
+//! Copies artifacts from any [`RunService`] to this machine.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::Seek as _;
+use std::path::{Path, PathBuf};
+
+use dagmar_api::RunService;
+use dagmar_api::artifacts::{self, describe_entry, stored_content};
+use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::display::format_count;
+use dagmar_proto::v1;
+use dagmar_storage::tree::{
+    self, ContentReader, Entry, EntryKind, Existing, Layer, Overlay, Tree, Unpacker,
+};
+use dagmar_storage::{BlobSource, BlobStore, files, hash, regular_file};
+
+use super::lineage::CONTROL_DIRS;
+
+/// The limits of one batch of files, whose blobs are downloaded together and then discarded.
+const BATCH_BLOBS_MAX: usize = 64;
+const BATCH_BYTES_MAX: u64 = 256 << 20;
+const BATCH_ENTRIES_MAX: usize = 100_000;
+const LISTED_CONFLICTS_MAX: usize = 5;
+
+/// What a download has done.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct DownloadReport {
+    /// The files that were written, and their total size.
+    pub files: u64,
+    pub bytes: u64,
+    /// The files that were there already.
+    pub unchanged: u64,
+    /// The files whose content the catalog does not hold, and the reason for the first.
+    pub skipped: u64,
+    pub skip_reason: Option<Error>,
+}
+
+/// Writes the selected artifacts to their paths below `into`. If any of them conflicts with an
+/// existing path, nothing is written. With `overwrite`, files and links are replaced.
+pub fn download(
+    service: &dyn RunService,
+    selector: &v1::ArtifactSelector,
+    into: &Path,
+    overwrite: bool,
+) -> Result<DownloadReport, Error> {
+    let request = v1::ListArtifactsRequest { selector: Some(selector.clone()), recursive: true };
+    let mut entries = Vec::new();
+    for page in service.list_artifacts(request)? {
+        for artifact in page?.artifacts {
+            entries.push(artifacts::to_entry(&artifact)?);
+        }
+    }
+    replace_dangling_links(service, selector, &mut entries)?;
+    write(service, entries, into, overwrite)
+}
+
+/// Writes the data of a reference below `into`, and returns its path.
+pub fn download_reference(
+    service: &dyn RunService,
+    data: &DataRef,
+    into: &Path,
+) -> Result<PathBuf, Error> {
+    files::create_dir_all(into)?;
+    let (source, name) = (ServiceBlobs::new(service, into), data.name());
+    let layer = Layer { path: name.unwrap_or(Path::new("object")).into(), content: data.into() };
+    let path = into.join(&layer.path);
+    let mut overlay = Overlay::new(&source, std::iter::once(layer), Path::new(""))?;
+    let entries = std::iter::from_fn(|| overlay.next(&source).transpose());
+    let report = write(service, entries.collect::<Result<_, _>>()?, into, false)?;
+    report.skip_reason.map_or(Ok(path), Err)
+}
+
+/// Makes a file a blob of its own in a local store, and returns the path of that blob.
+pub fn store_file(
+    service: &dyn RunService,
+    content: &FileContent,
+    store: &BlobStore,
+) -> Result<PathBuf, Error> {
+    if content.location == FileLocation::Blob {
+        service.download_blobs(&[content.hash], store)?;
+    } else if !store.renew(content.hash) {
+        let file = ContentReader::new(&ServiceBlobs::new(service, store.root())).open(content)?;
+        let mut writer = store.writer()?;
+        writer.add_open_file(file, &store.path(content.hash))?;
+        writer.commit_durably()?;
+    }
+    store.locate(content.hash)
+}
+
+/// Like [`store_file`], for a file of which only the hash is known.
+pub fn store_blob(
+    service: &dyn RunService,
+    blob: Digest,
+    store: &BlobStore,
+) -> Result<PathBuf, Error> {
+    let missing = match service.download_blobs(&[blob], store) {
+        Err(error) if error.code == Code::NotFound => error,
+        downloaded => return downloaded.and_then(|()| store.locate(blob)),
+    };
+    // Only the listing of a tree knows the pack of a small file.
+    let (runs, _) = super::lineage::collect(service, &blob.to_string())?;
+    let found = runs.iter().rev().flat_map(|run| &run.producers).flat_map(|it| &it.artifact);
+    let content = found.filter_map(|artifact| stored_content(artifact).ok()).next();
+    store_file(service, &content.ok_or(missing)?, store)
+}
+
+/// A link to a file that is not selected becomes a copy of that file, as it does for a step.
+fn replace_dangling_links(
+    service: &dyn RunService,
+    selector: &v1::ArtifactSelector,
+    entries: &mut [Entry],
+) -> Result<(), Error> {
+    for index in 0..entries.len() {
+        let Entry { path, kind: EntryKind::Link(target) } = &entries[index] else { continue };
+        let target = tree::through_link(path, path, target);
+        let next = entries.get(entries.partition_point(|entry| *entry.path < *target));
+        if next.is_some_and(|next| next.path.starts_with(&target)) {
+            continue;
+        }
+        let (path, raw_path) = artifacts::path_to_wire(path);
+        match service.artifact(v1::ArtifactSelector { path, raw_path, ..selector.clone() }) {
+            Ok(file) if file.kind() == v1::ArtifactKind::File => {
+                entries[index].kind = artifacts::to_entry(&file)?.kind;
+            }
+            Err(error) if error.code != Code::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn write(
+    service: &dyn RunService,
+    mut entries: Vec<Entry>,
+    into: &Path,
+    overwrite: bool,
+) -> Result<DownloadReport, Error> {
+    let (mut report, mut target) = (DownloadReport::default(), Destination::new(into, overwrite));
+    entries.retain(|entry| {
+        let is_present = target.has(entry);
+        let Some(content) = entry.content() else { return !is_present && target.admit(entry) };
+        if is_present {
+            report.unchanged += 1;
+            return false;
+        }
+        if !content.is_available() || matches!(content.location, FileLocation::Bucket(_)) {
+            report.skipped += 1;
+            if report.skip_reason.is_none() {
+                report.skip_reason = stored_content(&describe_entry(entry)).err();
+            }
+            return false;
+        }
+        report.files += 1;
+        report.bytes = report.bytes.saturating_add(content.size);
+        target.admit(entry)
+    });
+    target.check()?;
+    if let Some(reason) = report.skip_reason.take_if(|_| report.files + report.unchanged == 0) {
+        return Err(reason);
+    }
+
+    // Each pack is downloaded once. Links come last, so that nothing is written through them.
+    entries.sort_unstable_by_key(|it| (it.content().is_none(), blob_of(it)));
+    let existing = if overwrite { Existing::ReplaceFiles } else { Existing::Keep };
+    let mut entries = entries.into_iter();
+    while entries.len() > 0 {
+        let length = batch_length(entries.as_slice());
+        let batch = Tree::new(entries.by_ref().take(length).collect())?;
+        Unpacker::new(&ServiceBlobs::new(service, into), existing).unpack(&batch, into)?;
+    }
+    Ok(report)
+}
+
+fn blob_of(entry: &Entry) -> Option<Digest> {
+    entry.content()?.blob()
+}
+
+fn batch_length(entries: &[Entry]) -> usize {
+    let (mut length, mut bytes) = (0, 0_u64);
+    for files in entries.chunk_by(|a, b| blob_of(a) == blob_of(b)).take(BATCH_BLOBS_MAX) {
+        length += files.len();
+        bytes =
+            bytes.saturating_add(files[0].content().map_or(0, |content| match &content.location {
+                FileLocation::Packed { pack, .. } => pack.size.into(),
+                _ => content.size,
+            }));
+        if bytes >= BATCH_BYTES_MAX {
+            break;
+        }
+    }
+    length.min(BATCH_ENTRIES_MAX)
+}
+
+/// Compares entries with what a directory contains, and collects the conflicts.
+struct Destination {
+    /// Canonical, if it exists.
+    root: PathBuf,
+    overwrite: bool,
+    /// The last directory that was found to be writable.
+    checked_dir: Option<PathBuf>,
+    conflicts: u64,
+    examples: Vec<String>,
+    has_differing_file: bool,
+}
+
+impl Destination {
+    fn new(root: &Path, overwrite: bool) -> Destination {
+        Destination {
+            root: root.canonicalize().unwrap_or_else(|_| root.to_owned()),
+            overwrite,
+            checked_dir: None,
+            conflicts: 0,
+            examples: Vec::new(),
+            has_differing_file: false,
+        }
+    }
+
+    fn has(&self, Entry { path, kind }: &Entry) -> bool {
+        let path = self.root.join(path);
+        match kind {
+            EntryKind::File(content) => {
+                fs::symlink_metadata(&path).is_ok_and(|it| it.is_file() && it.len() == content.size)
+                    && regular_file::open(&path).and_then(hash).is_ok_and(|it| it == content.hash)
+            }
+            EntryKind::Link(target) => fs::read_link(path).is_ok_and(|found| *found == **target),
+            EntryKind::EmptyDir => path.is_dir(),
+        }
+    }
+
+    /// Whether an entry that is not there yet can be written. If not, records the conflict.
+    fn admit(&mut self, entry: &Entry) -> bool {
+        let Some(reason) = self.obstacle(entry) else { return true };
+        self.conflicts += 1;
+        if self.examples.len() < LISTED_CONFLICTS_MAX {
+            self.examples.push(format!("{}: {reason}", display_path(&entry.path)));
+        }
+        false
+    }
+
+    fn obstacle(&mut self, Entry { path, kind }: &Entry) -> Option<&'static str> {
+        let is_dir = *kind == EntryKind::EmptyDir;
+        let dir = if is_dir { path } else { path.parent()? };
+        if self.checked_dir.as_deref() != Some(dir) {
+            if let Some(reason) = self.obstacle_above(dir) {
+                return Some(reason);
+            }
+            self.checked_dir = Some(dir.to_owned());
+        }
+        let found = fs::symlink_metadata(self.root.join(path)).ok()?;
+        if found.is_dir() {
+            return Some("a directory has this name");
+        }
+        self.has_differing_file |= !self.overwrite;
+        (!self.overwrite).then_some("the existing file differs")
+    }
+
+    fn obstacle_above(&self, dir: &Path) -> Option<&'static str> {
+        let mut ancestors = dir.ancestors().map(|ancestor| self.root.join(ancestor));
+        let existing = ancestors.find(|path| fs::symlink_metadata(path).is_ok())?;
+        let Some(real) = existing.canonicalize().ok().filter(|real| real.is_dir()) else {
+            return Some("a file has the name of its directory");
+        };
+        let Ok(inside) = real.strip_prefix(&self.root) else {
+            return Some("its directory is a link to a place outside the destination");
+        };
+        // A new hook or run there would be executed without ever being looked at.
+        let is_control_dir = CONTROL_DIRS.iter().any(|name| inside.starts_with(name));
+        is_control_dir.then_some("its directory belongs to git or Dagmar")
+    }
+
+    fn check(self) -> Result<(), Error> {
+        if self.conflicts == 0 {
+            return Ok(());
+        }
+        let (count, root) = (format_count(self.conflicts, "conflict"), display_path(&self.root));
+        let error = Error::new(Code::Usage, format!("nothing was downloaded: {count} in {root}"));
+        let error = self.examples.into_iter().fold(error, Error::with_detail);
+        let error = error.with_help("rerun with --to DIR    downloads to another directory");
+        Err(if self.has_differing_file {
+            error.with_help("rerun with --force    overwrites files that differ")
+        } else {
+            error
+        })
+    }
+}
+
+/// The blobs of a service. Those of the last prefetch stay open.
+struct ServiceBlobs<'a> {
+    service: &'a dyn RunService,
+    spool_dir: &'a Path,
+    prefetched: RefCell<HashMap<Digest, File>>,
+}
+
+impl<'a> ServiceBlobs<'a> {
+    fn new(service: &'a dyn RunService, spool_dir: &'a Path) -> Self {
+        ServiceBlobs { service, spool_dir, prefetched: RefCell::default() }
+    }
+}
+
+impl BlobSource for ServiceBlobs<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        if let Some(mut file) = self.prefetched.borrow().get(&blob) {
+            let reopened = file.rewind().and_then(|()| file.try_clone());
+            return reopened.map_err(|error| Error::storage("read in", self.spool_dir, &error));
+        }
+        let opened = self.service.open_blobs(&[blob], self.spool_dir)?.pop();
+        opened.ok_or_else(|| Error::new(Code::NotFound, format!("blob {blob} not found")))
+    }
+
+    fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
+        let blobs = &blobs[..blobs.len().min(BATCH_BLOBS_MAX)];
+        if !blobs.is_empty() {
+            let files = self.service.open_blobs(blobs, self.spool_dir)?;
+            self.prefetched.replace(blobs.iter().copied().zip(files).collect());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_differing_files_can_be_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("root");
+        for name in [".git/hooks", "dir"] {
+            fs::create_dir_all(root.join(name)).unwrap();
+        }
+        fs::write(root.join("file"), "mine").unwrap();
+        symlink("..", root.join("up")).unwrap();
+        symlink(".git", root.join("alias")).unwrap();
+        let admits = |path: &str, overwrite| {
+            let entry = Entry {
+                path: Path::new(path).into(),
+                kind: EntryKind::Link(Path::new("x").into()),
+            };
+            Destination::new(&root, overwrite).admit(&entry)
+        };
+        assert!(admits("new/deep/a", false) && admits("dir/a", false));
+        assert!(!admits("file", false) && admits("file", true));
+        for path in ["dir", "file/a/b", "up/a", ".git/hooks/pre-commit", "alias/hooks/pre-commit"] {
+            assert!(!admits(path, true), "{path}");
+        }
+    }
+}

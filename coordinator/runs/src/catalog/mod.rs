@@ -1,0 +1,185 @@
+//! The data of runs, as users get it: listings, contents, downloads and lineage.
+
+pub mod download;
+pub mod lineage;
+mod listing;
+mod namespace;
+
+use std::io::{Read, Seek, SeekFrom};
+use std::path::{Component, Path, PathBuf};
+
+use dagmar_api::RunAccess as _;
+use dagmar_api::artifacts::{self, ArtifactChunks, ArtifactPages};
+use dagmar_common::data::{display_path, is_plain_path};
+use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::step_path::{format_step_reference, parse_step_path};
+use dagmar_proto::v1;
+use dagmar_storage::BlobSource;
+use dagmar_storage::tree::{self, ContentReader, Entry, EntryKind, Overlay};
+use listing::{Listing, PathFilter};
+use namespace::Namespace;
+
+use crate::{RunBackend, Runs};
+
+/// An unread stream keeps a few chunks in memory.
+const CHUNK_BYTES: u64 = 256 << 10;
+/// The entries among which a misspelt path is searched.
+const SUGGESTION_CANDIDATES_MAX: usize = 20_000;
+
+/// A validated [`v1::ArtifactSelector`].
+struct Selection {
+    run: RunId,
+    /// A dot path.
+    step: Option<String>,
+    path: PathBuf,
+}
+
+pub(crate) fn list<B: RunBackend>(
+    runs: &Runs<B>,
+    request: v1::ListArtifactsRequest,
+) -> Result<ArtifactPages, Error> {
+    let (selection, source) = (Selection::parse(&request.selector.unwrap_or_default())?, &runs.0);
+    let glob = PathFilter::glob(&selection.path);
+    let namespace =
+        selection.load(runs, glob.as_ref().map_or(&selection.path, PathFilter::base))?;
+    // A name that looks like a pattern is taken literally if it exists.
+    for filter in std::iter::once(PathFilter::Literal(selection.path.clone())).chain(glob) {
+        let mut listing = Listing::new(source, &namespace, filter, request.recursive)?;
+        if listing.has_match(source)? || selection.path.as_os_str().is_empty() {
+            let source = source.clone();
+            return Ok(Box::new(std::iter::from_fn(move || {
+                listing.next_page(&source).transpose()
+            })));
+        }
+    }
+    Err(selection.not_found(runs))
+}
+
+pub(crate) fn find<B: RunBackend>(
+    runs: &Runs<B>,
+    selector: &v1::ArtifactSelector,
+) -> Result<v1::Artifact, Error> {
+    let selection = Selection::parse(selector)?;
+    let (mut namespace, mut path) =
+        (selection.load(runs, &selection.path)?, selection.path.clone());
+    if let Some(file) = namespace.file_parameters.get(&path) {
+        path.clone_from(file);
+    }
+    for links in 0..tree::LINKS_MAX {
+        let mut overlay = Overlay::new(&runs.0, namespace.layers.iter().cloned(), &path)?;
+        let Some(entry) = overlay.next(&runs.0)? else { break };
+        match &entry.kind {
+            EntryKind::Link(target) if path.starts_with(&entry.path) => {
+                path = tree::through_link(&path, &entry.path, target);
+                if links == 0 {
+                    namespace = selection.load(runs, Path::new(""))?;
+                }
+            }
+            EntryKind::File(_) if *entry.path == *path => {
+                // A file that was reached through a link has the name that the user asked for.
+                let path = if links == 0 { path } else { selection.path };
+                return Ok(artifacts::describe_entry(&Entry { path: path.into(), ..entry }));
+            }
+            _ if entry.path.starts_with(&path) => {
+                let top = namespace.layers.iter().rfind(|layer| layer.overlaps(&path));
+                let whole = top.filter(|layer| layer.path == path).map(artifacts::describe_layer);
+                return Ok(whole.unwrap_or_else(|| artifacts::describe_directory(&path)));
+            }
+            _ => break,
+        }
+    }
+    Err(selection.not_found(runs))
+}
+
+pub(crate) fn read<B: RunBackend>(
+    runs: &Runs<B>,
+    request: v1::ReadArtifactRequest,
+) -> Result<ArtifactChunks, Error> {
+    let artifact = find(runs, &request.selector.unwrap_or_default())?;
+    let (content, path) = (artifacts::stored_content(&artifact)?, PathBuf::from(&artifact.path));
+    let to_error = move |error| Error::storage("read", &path, &error);
+    let mut file = ContentReader::new(&runs.0).open(&content)?;
+    file.seek(SeekFrom::Start(request.offset.min(content.size))).map_err(&to_error)?;
+    let (mut rest, mut artifact) = (file.take(request.length.unwrap_or(u64::MAX)), Some(artifact));
+    Ok(Box::new(std::iter::from_fn(move || {
+        let (mut data, artifact) = (Vec::new(), artifact.take());
+        match rest.by_ref().take(CHUNK_BYTES).read_to_end(&mut data) {
+            Ok(0) if artifact.is_none() => None,
+            Ok(_) => Some(Ok(v1::ReadArtifactResponse { artifact, data })),
+            Err(error) => Some(Err(to_error(error))),
+        }
+    })))
+}
+
+impl Selection {
+    fn parse(selector: &v1::ArtifactSelector) -> Result<Selection, Error> {
+        let (run, step) = (check_run_id(&selector.run_id)?, parse_step_path(&selector.step)?);
+        let given = artifacts::path_from_wire(&selector.path, &selector.raw_path);
+        let names = given.components().filter(|component| *component != Component::CurDir);
+        let path: PathBuf = names.collect();
+        if !path.as_os_str().is_empty() && !is_plain_path(&path) {
+            return Err(Error::new(Code::Usage, format!("invalid path `{}`", display_path(given)))
+                .with_detail("the path of an artifact is relative, and does not contain `..`"));
+        }
+        Ok(Selection { run, step: (!step.is_empty()).then_some(step), path })
+    }
+
+    fn load<B: RunBackend>(&self, runs: &Runs<B>, path: &Path) -> Result<Namespace, Error> {
+        Namespace::load(&runs.0, runs.run_log(&self.run)?, self.step.as_deref(), path)
+    }
+
+    fn not_found<B: RunBackend>(&self, runs: &Runs<B>) -> Error {
+        let owner = match &self.step {
+            Some(step) => escape_invisible(&format_step_reference(&self.run, step)),
+            None => self.run.to_string(),
+        };
+        let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
+        let namespace = self.load(runs, Path::new(""));
+        let similar = namespace.and_then(|it| similar_path(&runs.0, &it, &self.path));
+        let hint =
+            similar.ok().flatten().map(|it| format!("did you mean `{}`?", display_path(&it)));
+        hint.into_iter()
+            .fold(Error::new(Code::NotFound, message), Error::with_detail)
+            .with_help(format!("dagmar catalog ls {}    lists its artifacts", shell_quote(&owner)))
+    }
+}
+
+/// A path with a similar spelling, or with the same name in another directory.
+fn similar_path(
+    source: &dyn BlobSource,
+    namespace: &Namespace,
+    path: &Path,
+) -> Result<Option<PathBuf>, Error> {
+    /// The edit distance takes quadratic time.
+    const COMPARED_BYTES_MAX: usize = 200;
+    let wanted = path.to_string_lossy();
+    if wanted.len() > COMPARED_BYTES_MAX {
+        return Ok(None);
+    }
+    let distance_max = 1 + path.file_name().unwrap_or_default().len() / 4;
+    let mut best: Option<(usize, PathBuf)> = None;
+    let mut consider = |candidate: &Path| {
+        let text = candidate.to_string_lossy();
+        let distance = if candidate.file_name() == path.file_name() {
+            distance_max
+        } else if text.len().abs_diff(wanted.len()) <= distance_max && !text.is_empty() {
+            strsim::osa_distance(&text, &wanted)
+        } else {
+            return;
+        };
+        let is_best = best.as_ref().is_none_or(|(best, _)| distance < *best);
+        if distance <= distance_max && is_best && candidate != path {
+            best = Some((distance, candidate.to_owned()));
+        }
+    };
+    let layers = &namespace.layers;
+    let roots = layers.iter().take(SUGGESTION_CANDIDATES_MAX);
+    roots.flat_map(|layer| layer.path.ancestors()).for_each(&mut consider);
+    let mut overlay = Overlay::new(source, layers.iter().cloned(), Path::new(""))?;
+    for _ in 0..SUGGESTION_CANDIDATES_MAX {
+        let Some(entry) = overlay.next(source)? else { break };
+        entry.path.ancestors().for_each(&mut consider);
+    }
+    Ok(best.map(|(_, path)| path))
+}

@@ -1,0 +1,340 @@
+//! The one directory in which users see the data of a run or a step.
+//!
+//! Artifacts are at their own paths, overlaid as a later step would see them. Data in parameters
+//! lies beneath them: a directory or an object at the parameter's name, a file in a directory of
+//! that name, and the elements of a list at their indices.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_api::{RunLog, StepFilter};
+use dagmar_common::artifact::{self, Artifact};
+use dagmar_common::data::{self, DataRef};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Graph, NodeKind, is_inside};
+use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::value::Value;
+use dagmar_storage::BlobSource;
+use dagmar_storage::tree::{Layer, LayerContent};
+use serde_json::Value as Json;
+
+/// The most text of large values with references that one parameter may expand to.
+const EXPANDED_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Default)]
+pub(super) struct Namespace {
+    /// The lowest precedence first.
+    pub layers: Vec<Layer>,
+    /// The path of each file parameter, by the directory that was made for it.
+    pub file_parameters: HashMap<PathBuf, PathBuf>,
+    /// The contents that are Python objects.
+    pub objects: HashSet<Digest>,
+}
+
+/// What one step has stored.
+struct StepData {
+    place: StepPlace,
+    outputs: Vec<(Arc<str>, Value)>,
+}
+
+#[derive(Default)]
+struct StepPlace {
+    /// Ranks and frames, from the outermost section inwards. The greater one has precedence.
+    order: Vec<u32>,
+    /// The indices of the enclosing map items, as directories.
+    items: PathBuf,
+    /// The length of the part of `order` that all items of the outermost of those maps share.
+    shared: usize,
+}
+
+/// The values that make up a parameter: one, or one for each item of a map.
+#[derive(Default)]
+struct Parameter {
+    /// The step or map that wrote it, and whether the values come from items.
+    writer: (Vec<u32>, bool),
+    values: BTreeMap<PathBuf, Value>,
+}
+
+impl Namespace {
+    /// Loads what is at, above or below `path`. `step` is a dot path.
+    pub fn load(
+        source: &dyn BlobSource,
+        run_log: RunLog,
+        step: Option<&str>,
+        path: &Path,
+    ) -> Result<Namespace, Error> {
+        let mut steps = Vec::new();
+        if step.is_none() {
+            let outputs = run_log.record.initial_parameters.clone();
+            steps.push(StepData { place: StepPlace::default(), outputs });
+        }
+        steps.extend(steps_with_data(run_log, step)?);
+        steps.sort_by(|a, b| a.place.order.cmp(&b.place.order));
+
+        let (mut artifacts, mut parameters) = (Vec::new(), BTreeMap::<_, Parameter>::new());
+        for StepData { place, mut outputs } in steps {
+            outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
+            for (name, value) in outputs {
+                if let Some(artifact) = Artifact::from_output(&name, &value) {
+                    artifacts.extend(artifact.overlaps(path).then(|| Layer::from(&artifact)));
+                } else if may_hold_data(&name, &value) {
+                    parameters.entry(name).or_default().write(&place, value);
+                }
+            }
+        }
+
+        let (mut namespace, mut finder) = (Namespace::default(), DataFinder::new(source));
+        for (name, parameter) in parameters {
+            for (items, value) in parameter.values {
+                let place: PathBuf = directory_name(&name).iter().chain(&items).collect();
+                if place.starts_with(path) || path.starts_with(&place) {
+                    finder.visit(place, &value, &mut |place, data| namespace.add(place, &data))?;
+                }
+            }
+        }
+        namespace.layers.extend(artifacts);
+        namespace.remove_repeated_trees();
+        Ok(namespace)
+    }
+
+    fn add(&mut self, place: PathBuf, data: &DataRef) {
+        let layer = layer_at(&place, data);
+        match data {
+            DataRef::File { .. } => _ = self.file_parameters.insert(place, layer.path.clone()),
+            DataRef::Object { blob, .. } => _ = self.objects.insert(*blob),
+            DataRef::Dir { .. } => {}
+        }
+        self.layers.push(layer);
+    }
+
+    /// A composite repeats the trees of its steps, and only the last occurrence matters.
+    fn remove_repeated_trees(&mut self) {
+        let mut seen = HashSet::new();
+        self.layers.reverse();
+        self.layers.retain(|layer| match layer.content {
+            LayerContent::Tree(tree) => seen.insert((layer.path.clone(), tree.root)),
+            LayerContent::File(_) => true,
+        });
+        self.layers.reverse();
+    }
+}
+
+impl Parameter {
+    fn write(&mut self, place: &StepPlace, value: Value) {
+        let is_item = !place.items.as_os_str().is_empty();
+        let shared = if is_item { &place.order[..place.shared] } else { &place.order };
+        if (&*self.writer.0, self.writer.1) != (shared, is_item) {
+            *self = Parameter { writer: (shared.to_vec(), is_item), values: BTreeMap::new() };
+        }
+        // An inner map comes before its items, which replace its list.
+        place.items.ancestors().for_each(|above| _ = self.values.remove(above));
+        let below = self.values.range(place.items.clone()..).map(|(items, _)| items.clone());
+        let below: Vec<PathBuf> = below.take_while(|it| it.starts_with(&place.items)).collect();
+        below.iter().for_each(|items| _ = self.values.remove(items));
+        self.values.insert(place.items.clone(), value);
+    }
+}
+
+/// Values come from the steps that returned them, so that those of a map's finished items are there
+/// while the map runs, and after it has failed.
+fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepData>, Error> {
+    let (graph, mut steps) = (run_log.decode_graph()?, Vec::new());
+    let mut filter = StepFilter::new(selected.map(str::to_owned), None);
+    // The items on the selected path itself get no directories.
+    let depth = selected.map_or(0, |path| path.split('.').count() / 2);
+    let mut add = |NodeRecord { path, mut outputs, .. }| {
+        outputs.retain(|(key, value)| OutputKind::File.matches(key) || may_hold_data(key, value));
+        if !outputs.is_empty() && selected.is_none_or(|selected| is_inside(&path, selected)) {
+            steps.push(StepData { place: StepPlace::of(&graph, &path, depth), outputs });
+        }
+    };
+    for entry in run_log.entries {
+        filter.apply(entry?, &mut |entry| {
+            match entry {
+                RunLogEntry::Node(node) => add(node),
+                RunLogEntry::Repeated(folded)
+                    if folded.nodes.iter().any(|node| !node.outputs.is_empty()) =>
+                {
+                    folded.unfold().flat_map(|(_, nodes)| nodes).for_each(&mut add);
+                }
+                RunLogEntry::Repeated(_) | RunLogEntry::Frame(_) => {}
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    filter.check_found(&run_log.record.run_id)?;
+    Ok(steps)
+}
+
+impl StepPlace {
+    fn of(graph: &Graph, path: &str, skipped_depth: usize) -> StepPlace {
+        // A generated step may resolve only as far as its composite.
+        let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
+        let ends: Vec<usize> = ends.collect();
+        let components = ends.iter().rev().find_map(|end| graph.resolve_path(&path[..*end]));
+        let (components, mut place) = (components.unwrap_or_default(), StepPlace::default());
+        for (depth, component) in components.iter().enumerate() {
+            let section = graph.section(component.section);
+            place.order.push(section.rank(component.node));
+            let NodeKind::Composite(composite) = section.kind(component.node) else { break };
+            if depth + 1 == components.len() {
+                break;
+            }
+            let is_item = graph.composite(composite).is_map() && component.frame != u32::MAX;
+            if is_item && depth >= skipped_depth {
+                if place.shared == 0 {
+                    place.shared = place.order.len();
+                }
+                place.items.push(component.frame.to_string());
+            }
+            place.order.push(component.frame);
+        }
+        place
+    }
+}
+
+/// Only its text can tell for a large value.
+pub(super) fn may_hold_data(key: &str, value: &Value) -> bool {
+    OutputKind::Parameter.matches(key)
+        && (data::references_in(value).next().is_some()
+            || !large_value::references_in(value).is_empty())
+}
+
+/// A name or a key as one component of a path.
+pub(super) fn directory_name(name: &str) -> PathBuf {
+    match name {
+        "" | "." | ".." => format!("_{name}").into(),
+        _ => name.replace(['/', '\0'], "_").into(),
+    }
+}
+
+/// The data of a parameter or of an element of a list, given its place.
+pub(super) fn layer_at(place: &Path, data: &DataRef) -> Layer {
+    let path = match data {
+        DataRef::File { name, .. } => place.join(name),
+        DataRef::Dir { .. } | DataRef::Object { .. } => place.to_owned(),
+    };
+    Layer { path, content: data.into() }
+}
+
+/// Finds the references in values, also behind large values.
+pub(super) struct DataFinder<'a> {
+    source: &'a dyn BlobSource,
+    /// Large values that hold no references.
+    plain: HashSet<Digest>,
+}
+
+impl<'a> DataFinder<'a> {
+    pub fn new(source: &'a dyn BlobSource) -> Self {
+        DataFinder { source, plain: HashSet::new() }
+    }
+
+    /// Visits each reference with its place, which starts with that of the value.
+    pub fn visit(
+        &mut self,
+        place: PathBuf,
+        value: &Value,
+        visit: &mut dyn FnMut(PathBuf, DataRef),
+    ) -> Result<(), Error> {
+        let (mut pending, mut expanded) = (vec![(place, value.to_json())], 0);
+        while let Some((place, json)) = pending.pop() {
+            if !data::is_plain_path(&place) {
+                continue;
+            }
+            if let Some(reference) = DataRef::from_json(&json) {
+                visit(place, reference);
+            } else if let Some(blob) = json["dagmar_value"].as_str().and_then(Digest::from_hex) {
+                let Some(value) = self.read_large_value(blob)? else { continue };
+                expanded += value.raw_json().len();
+                if expanded > EXPANDED_BYTES_MAX {
+                    let message = format!("`{}` has too many files", data::display_path(&place));
+                    return Err(Error::new(Code::BadProject, message)
+                        .with_help("return a directory instead of a list of files"));
+                }
+                pending.extend(serde_json::from_str(value.raw_json()).ok().map(|it| (place, it)));
+            } else {
+                let nested = children(json).into_iter().rev();
+                pending.extend(nested.map(|(key, json)| (place.join(directory_name(&key)), json)));
+            }
+        }
+        Ok(())
+    }
+
+    /// None if the value holds no references, or has been deleted.
+    fn read_large_value(&mut self, blob: Digest) -> Result<Option<Value>, Error> {
+        if self.plain.contains(&blob) {
+            return Ok(None);
+        }
+        let text = match self.source.read_blob(blob) {
+            Err(error) if error.code == Code::NotFound => Vec::new(),
+            text => text?,
+        };
+        let value = Value::from_raw_json(String::from_utf8(text).unwrap_or_default());
+        if may_hold_data("", &value) {
+            return Ok(Some(value));
+        }
+        self.plain.insert(blob);
+        Ok(None)
+    }
+}
+
+/// The lists and objects directly inside a value, by index or key.
+fn children(json: Json) -> Vec<(String, Json)> {
+    let is_nested = |json: &Json| json.is_array() || json.is_object();
+    match json {
+        Json::Array(items) => {
+            let nested = items.into_iter().enumerate().filter(|(_, item)| is_nested(item));
+            nested.map(|(index, item)| (index.to_string(), item)).collect()
+        }
+        Json::Object(fields) => fields.into_iter().filter(|(_, it)| is_nested(it)).collect(),
+        _ => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_storage::BlobStore;
+    use dagmar_storage::tree::BlobSink as _;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn references_are_placed_by_index_and_key_also_behind_large_values() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let object = DataRef::Object { type_name: "set".into(), blob: Digest::of(b"x"), size: 1 };
+        let object = object.to_value().to_json();
+        let text = Value::from_json(&json!([1, object])).raw_json().to_owned();
+        let (blob, mut writer) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        writer.put_bytes(blob, text.clone().into_bytes()).unwrap();
+        writer.commit().unwrap();
+        let large = large_value::reference(blob, text.len()).to_json();
+        let value = Value::from_json(&json!([object, { "..": object, "a/b": large }]));
+
+        let mut places = Vec::new();
+        let mut finder = DataFinder::new(&store);
+        finder.visit("x".into(), &value, &mut |place, _| places.push(place)).unwrap();
+        assert_eq!(places, ["x/0", "x/1/_..", "x/1/a_b/1"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn items_of_a_map_add_to_a_parameter_and_other_writers_replace_it() {
+        let mut parameter = Parameter::default();
+        let mut write = |order: &[u32], items: &str| {
+            let place = StepPlace { order: order.to_vec(), items: items.into(), shared: 1 };
+            parameter.write(&place, Value::text(""));
+            parameter.values.keys().map(|it| data::display_path(it)).collect::<Vec<_>>()
+        };
+        assert_eq!(write(&[1], ""), [""]);
+        assert_eq!(write(&[1, 0, 1], "0"), ["0"]);
+        assert_eq!(write(&[1, 1, 1], "1"), ["0", "1"]);
+        assert_eq!(write(&[1, 1, 1, 0, 1], "1/0"), ["0", "1/0"]);
+        assert_eq!(write(&[1, 1, 2], "1"), ["0", "1"]);
+        assert_eq!(write(&[2, 0, 1], "0"), ["0"]);
+    }
+}
