@@ -10,6 +10,7 @@ use dagmar_common::artifact::{self, Artifact};
 use dagmar_common::data::DataRef;
 use dagmar_common::ids::{Digest, LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
 use super::anti_affinity::ReadyTrial;
@@ -138,7 +139,8 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     }
     // Which values a function needs is unknown here, so all count that the step may get.
     let mut remaining = FILES_READ_MAX;
-    let given = bound.and_then(|bound| bound.scope).unwrap_or_else(|| scope::of_node(run, row));
+    let arguments = bound.and_then(|bound| bound.arguments);
+    let given = arguments.map_or_else(|| scope::of_node(run, row), |overlay| Scope { overlay, base: None });
     given.for_each_while(&mut |value| {
         files.extend(large_data(value));
         remaining -= 1;
