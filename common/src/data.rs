@@ -279,7 +279,8 @@ pub fn replace_references(
 /// A value for comparisons, in which references have names and contents, but no storage locations.
 pub fn identity(value: &Value) -> Value {
     replace_references(value, |reference| {
-        let is_executable = matches!(reference, DataRef::File { content, .. } if content.is_executable);
+        let is_executable =
+            matches!(reference, DataRef::File { content, .. } if content.is_executable);
         let (name, hash) = (reference.name().map(display_path), reference.hash().to_string());
         Some(Value::from_json(&json!({ "dagmar_content": [name, hash, is_executable] })))
     })

@@ -371,7 +371,7 @@ mod tests {
     fn files_are_compared_by_name_and_content() {
         let file = |name: &str, bytes: &[u8], location| {
             let content = content(bytes, location);
-            identity(&DataRef::File { name: name.into(), content }.to_value())
+            data::identity(&DataRef::File { name: name.into(), content }.to_value())
         };
         let pack = Arc::new(Pack { blob: Digest::of(b"pack"), size: 9 });
         let packed = file("a", b"x", FileLocation::Packed { pack, offset: 4 });

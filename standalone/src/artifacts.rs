@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::RunLog;
-use dagmar_common::artifact::{Artifact};
-use dagmar_common::data::{display_path};
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::RunId;

@@ -163,8 +163,8 @@ impl EmbeddedCluster {
             None => stages_in_place(settings, state, blockers.clone(), wake.clone()),
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
-Stages::isolated(&settings.directory, remote, None, storage, wake.clone())?
+                let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
+                Stages::isolated(&settings.directory, remote, None, storage, wake.clone())?
             }
         };
         let blobs = stages.blob_source();

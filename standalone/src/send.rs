@@ -18,8 +18,8 @@ use dagmar_runs::code_snapshots::SourceHistory;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::steps::for_each_step;
-use dagmar_storage::{upload};
-use dagmar_storage::references::{BlobUses};
+use dagmar_storage::references::BlobUses;
+use dagmar_storage::upload;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
@@ -96,7 +96,7 @@ impl Transfer<'_> {
             checkpoints.iter().try_for_each(|(_, listing)| references.tree(*listing))
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
-self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
+        self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
         for (key, listing) in checkpoints {
             transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }

@@ -13,7 +13,7 @@ mod start;
 mod step_filter;
 mod workers;
 
-use std::fs::{File};
+use std::fs::File;
 use std::sync::Arc;
 
 use artifacts::{ArtifactChunks, ArtifactPages};

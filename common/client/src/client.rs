@@ -6,8 +6,8 @@ mod cluster;
 mod follow;
 mod run_log;
 mod schedules;
-mod upload;
 mod spool;
+mod upload;
 mod workers;
 
 use std::path::{Path, PathBuf};

@@ -140,12 +140,12 @@ impl Task {
 
     /// The patterns of the files that an attempt may have found, given its recorded parameters.
     pub fn recorded_input_patterns(&self, recorded: ValueLookup<'_>) -> Vec<String> {
-        let declared = self.catalog.get.iter();
-        let declared = declared.filter_map(|text| match Template(text) {
+        let patterns = self.catalog.get.iter().chain(&self.catalog.requested);
+        let patterns = patterns.filter_map(|text| match Template(text) {
             template if template.is_plain() => Some(text.clone()),
             template => template.to_pattern(recorded).ok(),
         });
-        declared.chain(self.catalog.on_demand.iter().cloned()).collect()
+        patterns.collect()
     }
 
     fn templates(&self) -> impl Iterator<Item = Template<'_>> {

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::{SecretSource, StepArgument, FailureAllowance, MapItems};
+use super::{FailureAllowance, MapItems, SecretSource, StepArgument};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
 

@@ -187,8 +187,8 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         return Err("invalid name in `returns`");
     }
     let catalog = &task.catalog;
-    let declared = catalog.get.iter().chain(&catalog.put).map(|it| Template(it).filled_with("x"));
-    let mut patterns = declared.chain(catalog.on_demand.iter().map(Into::into));
+    let patterns = catalog.get.iter().chain(&catalog.put).chain(&catalog.requested);
+    let mut patterns = patterns.map(|it| Template(it).filled_with("x"));
     if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
         return Err("a catalog pattern is malformed or outside the working directory");
     }

@@ -254,8 +254,8 @@ impl PythonEnvironment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,
-    /// Files that the task's code appears to fetch at run time. They only decide which steps take
-    /// turns in a shared directory.
+    /// Files that the task's code appears to fetch at run time. They are not staged, but are
+    /// recorded as inputs, and decide which steps take turns in a shared directory.
     pub requested: Vec<String>,
     pub put: Vec<String>,
     /// A pattern without matches is not an error.
@@ -269,10 +269,6 @@ impl Catalog {
         self.get.is_empty() && self.requested.is_empty() && self.put.is_empty()
     }
 
-    /// The patterns of the files that the task declares as inputs.
-    pub fn input_patterns(&self) -> impl Iterator<Item = &String> {
-        self.get.iter()
-    }
 }
 
 /// The computation of a task.

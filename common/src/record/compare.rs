@@ -444,7 +444,7 @@ mod tests {
         let comparison = compare(&side(1, 7), &side(2, 8));
         assert_eq!(comparison.inputs[0].name, "parameter data");
         assert_eq!(comparison.steps[0].1[0].name, "file out/");
-        let content = |root, hash| by_content(&side(root, hash).record.initial_parameters[0].1);
+        let content = |root, hash| data::identity(&side(root, hash).record.initial_parameters[0].1);
         assert!(content(1, 7) == content(2, 7) && content(1, 7) != content(1, 8));
     }
 

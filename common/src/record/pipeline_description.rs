@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::display;
 use crate::graph::{
-    CompositeMode, EdgeKind, Function, Graph, NodeKind, SecretSource, Shell, StepArgument, Task, TaskCommand, ItemSource,
+    CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind, SecretSource, Shell,
+    StepArgument, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;

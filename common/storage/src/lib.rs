@@ -6,8 +6,8 @@
 mod blob_source;
 mod blob_store;
 pub mod bucket;
-pub mod disk_space;
 pub mod code_snapshot;
+pub mod disk_space;
 pub mod files;
 mod gitignore;
 pub mod hash_memo;

@@ -9,8 +9,8 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
-use dagmar_storage::references::BlobUses;
 use dagmar_storage::BlobSource;
+use dagmar_storage::references::BlobUses;
 
 /// Returns those of the blobs that the store lacks, and protects the others from garbage collection
 /// as if they had just been uploaded.

@@ -173,9 +173,6 @@ mod tests {
     }
 
     #[test]
-    }
-
-    #[test]
     fn the_keys_of_a_matrix_keep_their_order() {
         let step = Step::matrix([("z", json!("$zs")), ("a", json!([1]))], Steps::default());
         let expected = [

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_storage::{BlobStore, SharedStore, BlobSource};
-use dagmar_runs::{blobs};
-use dagmar_storage::references::{References};
+use dagmar_runs::blobs;
+use dagmar_storage::references::References;
+use dagmar_storage::{BlobSource, BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
 use tokio::runtime::{Handle, Runtime};
 

@@ -302,7 +302,11 @@ impl Workspaces {
 /// those that it needs, unless its `env` has placeholders, which may stand for paths.
 pub fn gets_paths(task: &Task) -> bool {
     !matches!(task.function, Function::Process(TaskCommand::Python(_)))
-        || task.environment.env.iter().any(|(_, text)| Template(text).placeholders().next().is_some())
+        || task
+            .environment
+            .env
+            .iter()
+            .any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running

@@ -40,7 +40,7 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
-use dagmar_storage::{BlobStore, BlobSource};
+use dagmar_storage::{BlobSource, BlobStore};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
@@ -50,7 +50,7 @@ use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 pub use returned_data::{names_data, returns_data};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, single_line, is_transient};
+pub use workspaces::{error_text, is_staging_failure, is_transient, single_line};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;

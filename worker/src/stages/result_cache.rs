@@ -341,7 +341,7 @@ impl Workspaces {
         let secret_cache = self.secret_caches.for_trial(start);
         let host_hashes =
             host_inputs::hashes([&*start.task], environment, base, &secret_cache, self.salt()?);
-        let (artifacts, patterns) = (start.scope.artifacts(), start.task.catalog.input_patterns());
+        let (artifacts, patterns) = (start.scope.artifacts(), start.task.catalog.get.iter());
         let inputs = patterns.map(|text| tree::select(self, &artifacts, &parse_pattern(text)?));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         // Steps may have left links to files that only this process can read.

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
-use std::time::{Duration};
+use std::time::Duration;
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
@@ -16,9 +16,9 @@ use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_common::output::OutputKind;
-use dagmar_storage::bucket::{BucketReader};
-use dagmar_storage::disk_space::{Footprint};
-use dagmar_storage::tree::{Existing, Unpacker, stays_inside, ContentReader, Tree};
+use dagmar_storage::bucket::BucketReader;
+use dagmar_storage::disk_space::Footprint;
+use dagmar_storage::tree::{ContentReader, Existing, Tree, Unpacker, stays_inside};
 use dagmar_storage::{BlobSource, BlobStore, Download, artifact_mtime, code_snapshot};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
@@ -118,7 +118,10 @@ impl Workspaces {
             storing_outputs: RwLock::default(),
             results: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
-            inputs: SharedInputs::new(workspaces.with_file_name("inputs"), settings.cache_bytes_max),
+            inputs: SharedInputs::new(
+                workspaces.with_file_name("inputs"),
+                settings.cache_bytes_max,
+            ),
             run_as: None,
             projects: Mutex::default(),
             secret_caches: Arc::default(),

@@ -10,7 +10,8 @@ use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{
-    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, arguments, command, key_tables, pipeline, map_items,
+    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, arguments,
+    command, key_tables, map_items, pipeline,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::nested_pipelines;

@@ -26,7 +26,7 @@ pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
 
-use dagmar_common::graph::{Graph, SecretSource, StepArgument, Task, FailureAllowance, MapItems};
+use dagmar_common::graph::{FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;

@@ -20,7 +20,7 @@ pub(super) fn write<W: Write>(
     let inputs = node.deciding_attempt().map_or(&[][..], |attempt| &attempt.parameters);
     let (inputs, outputs) = (artifacts_in(inputs), artifacts_in(&node.outputs));
     write_stage(json, "get", &inputs, &|visit| {
-        lister.selected_files(&inputs, &names.input_patterns(&node.path), visit)
+        lister.selected_files(&inputs, &names.input_patterns(node), visit)
     })?;
     write_stage(json, "put", &outputs, &|visit| lister.all_files(&outputs, visit))?;
     json.end_array()

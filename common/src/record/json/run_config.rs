@@ -8,7 +8,9 @@ use super::step_index::step_type;
 use super::{JsonWriter, RunLogHeader};
 use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
-    Backoff, Branch, CompositeMode, Condition, EdgeKind, Function, Graph, NodeKind, ParameterKind, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, Dimension, DimensionValues, ItemSource, MapItems,
+    Backoff, Branch, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Function,
+    Graph, ItemSource, MapItems, NodeKind, ParameterKind, Section, Shell, StepArgument, Task,
+    TaskCommand, TaskEnvironment,
 };
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;

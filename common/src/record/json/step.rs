@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use super::step_index::{StepIndex, step_type};
-use super::{JsonWriter, RunLogHeader, write_time, data_catalog};
+use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::graph::{Function, NodeKind, StepArgument};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;

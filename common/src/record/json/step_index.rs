@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use crate::graph::{CompositeMode, Graph, NodeKind};
+use crate::record::NodeRecord;
 use crate::ids::{NodeNo, SectionNo};
 
 pub struct StepIndex<'a> {
@@ -24,10 +25,11 @@ impl<'a> StepIndex<'a> {
         Some(self.graph.section(section).kind(node))
     }
 
-    /// The patterns of the files that the step at a dot path may get.
-    pub(super) fn input_patterns(&self, path: &str) -> Vec<String> {
-        let Some(NodeKind::Task(task)) = self.kind(path) else { return Vec::new() };
-        self.graph.task(task).catalog.input_patterns().cloned().collect()
+    /// The patterns of the files that a step may have got.
+    pub(super) fn input_patterns(&self, node: &NodeRecord) -> Vec<String> {
+        let Some(NodeKind::Task(task)) = self.kind(&node.path) else { return Vec::new() };
+        let recorded = |name: &str| node.deciding_attempt()?.parameter(name).cloned();
+        self.graph.task(task).recorded_input_patterns(&recorded)
     }
 
     /// The description of the step at a dot path.

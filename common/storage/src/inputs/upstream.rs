@@ -90,7 +90,7 @@ impl<'g> UpstreamArtifacts<'g> {
     /// Whether the run itself produces a project file for the step at `path`.
     pub fn provides(&self, file: &str, path: &str, task: &Task) -> bool {
         let gets = |file| {
-            compile_patterns(task.catalog.input_patterns())
+            compile_patterns(task.catalog.get.iter().chain(&task.catalog.requested))
                 .iter()
                 .any(|pattern| pattern.matches(file))
         };

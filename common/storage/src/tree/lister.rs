@@ -8,7 +8,7 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
 use dagmar_common::record::artifacts::{ArtifactLister, FileVisitor, PathDifference};
 
-use super::{Entry, EntryKind, for_each_entry, overlay, select};
+use super::{Entry, EntryKind, Layer, Overlay, overlay, select};
 use crate::BlobSource;
 
 /// Reads the listings of trees from a store.
@@ -29,33 +29,18 @@ impl<'a> StoreLister<'a> {
         StoreLister { source, last: RefCell::default() }
     }
 
-    /// Visits the visible entries in the order of their paths. Artifacts that cannot hide each other
-    /// are streamed.
+    /// Visits the visible entries in the order of their paths.
     fn for_each_visible(
         &self,
         artifacts: &[Artifact],
         visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut sorted: Vec<&Artifact> = artifacts.iter().collect();
-        sorted.sort_by(|a, b| Path::new(a.path()).cmp(Path::new(b.path())));
-        if sorted.windows(2).any(|pair| pair[0].overlaps(Path::new(pair[1].path()))) {
-            let all = overlay(self.source, artifacts, Path::new(""))?;
-            return all.into_entries().into_iter().try_for_each(visit);
+        let layers = artifacts.iter().map(Layer::from);
+        let mut overlay = Overlay::new(self.source, layers, Path::new(""))?;
+        while let Some(entry) = overlay.next(self.source)? {
+            visit(entry)?;
         }
-        sorted.into_iter().try_for_each(|artifact| match artifact {
-            Artifact::File(file) => visit(Entry::file(&*file.path, file.content())),
-            Artifact::Tree(tree) => {
-                let (base, mut is_empty) = (Path::new(&*tree.base), true);
-                for_each_entry(self.source, tree.tree.root, Path::new(""), &mut |entry| {
-                    is_empty = false;
-                    visit(Entry { path: base.join(entry.path).into(), ..entry })
-                })?;
-                if is_empty && !tree.base.is_empty() {
-                    visit(Entry { path: base.into(), kind: EntryKind::EmptyDir })?;
-                }
-                Ok(())
-            }
-        })
+        Ok(())
     }
 }
 

@@ -9,8 +9,8 @@
 
 mod contents;
 mod format;
-mod lister;
 mod layers;
+mod lister;
 mod overlay;
 #[cfg(test)]
 mod tests;

@@ -93,9 +93,9 @@ fn check_identities(tree: &Tree) -> Result<(), Error> {
         FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
             Err(invalid(format!("`{}` does not have the hash of its object", display_path(path))))
         }
-        FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => {
-            Err(invalid(format!("`{}` does not have the hash of an empty file", display_path(path))))
-        }
+        FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => Err(
+            invalid(format!("`{}` does not have the hash of an empty file", display_path(path))),
+        ),
         _ => Ok(()),
     })
 }

@@ -124,7 +124,7 @@ impl State {
 /// wildcard.
 fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     let bound = run.task_of(row).and_then(|it| run.bind(row, &run.graph.tasks[it.0 as usize]).ok());
-    let mut patterns = bound.iter().flat_map(|it| it.task.catalog.input_patterns()).peekable();
+    let mut patterns = bound.iter().flat_map(|it| it.task.catalog.get.iter()).peekable();
     let mut files = Vec::new();
     if patterns.peek().is_some() {
         let scope = scope::of_node(run, row);

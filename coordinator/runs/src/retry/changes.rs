@@ -13,8 +13,10 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_storage::{BlobSource, InputComparison, InputContext, InputFingerprints, StoredItems, UpstreamArtifacts};
-use dagmar_storage::code_snapshot::{SnapshotTexts};
+use dagmar_storage::code_snapshot::SnapshotTexts;
+use dagmar_storage::{
+    BlobSource, InputComparison, InputContext, InputFingerprints, StoredItems, UpstreamArtifacts,
+};
 
 use super::plan;
 use crate::archive::Archive;
@@ -125,10 +127,11 @@ pub(crate) fn find(
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.
-pub(super) fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
-    let differs = |name: &&Arc<str>| {
-        old.get(*name).map(data::identity) != new.get(*name).map(data::identity)
-    };
+pub(super) fn changed_parameters(
+    [old, new]: &[BTreeMap<Arc<str>, Value>; 2],
+) -> BTreeSet<Arc<str>> {
+    let differs =
+        |name: &&Arc<str>| old.get(*name).map(data::identity) != new.get(*name).map(data::identity);
     old.keys().chain(new.keys()).filter(differs).cloned().collect()
 }
 
@@ -142,8 +145,7 @@ fn item_edit(
     let hashes = |values: &BTreeMap<Arc<str>, Value>| -> Option<Vec<Digest>> {
         let request = ItemsRequest::new(items, |name| values.get(name).cloned())?;
         let list = request.compute(&StoredItems(blobs)).ok()?;
-        let items =
-            json_list::items(&list).map(|it| data::identity(&Value::from_raw_json(it)));
+        let items = json_list::items(&list).map(|it| data::identity(&Value::from_raw_json(it)));
         Some(items.map(|item| Digest::of(item.raw_json().as_bytes())).collect())
     };
     Some(ListEdit::between(&hashes(old)?, &hashes(new)?))

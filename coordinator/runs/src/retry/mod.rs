@@ -124,8 +124,11 @@ impl NextGeneration {
         let plan = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
         if plan.is_empty()
             && recorded == graph
-            && changes::changed_parameters(&[&record.initial_parameters, &submission.parameters].map(|values| values.iter().cloned().collect()))
-                .is_empty()
+            && changes::changed_parameters(
+                &[&record.initial_parameters, &submission.parameters]
+                    .map(|values| values.iter().cloned().collect()),
+            )
+            .is_empty()
         {
             return Err(plan::retry_error(record, RetryError::NothingToRun));
         }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::{Submission};
-use dagmar_runs::{data_parameters, blobs};
-use dagmar_storage::references::{References, BlobUses};
+use dagmar_common::record::Submission;
+use dagmar_runs::{blobs, data_parameters};
+use dagmar_storage::references::{BlobUses, References};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
