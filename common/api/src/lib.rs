@@ -14,6 +14,7 @@ mod step_filter;
 mod workers;
 
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 
 use artifacts::{ArtifactChunks, ArtifactPages};

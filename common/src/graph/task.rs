@@ -268,7 +268,6 @@ impl Catalog {
     pub fn is_empty(&self) -> bool {
         self.get.is_empty() && self.requested.is_empty() && self.put.is_empty()
     }
-
 }
 
 /// The computation of a task.

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use crate::graph::{CompositeMode, Graph, NodeKind};
-use crate::record::NodeRecord;
 use crate::ids::{NodeNo, SectionNo};
+use crate::record::NodeRecord;
 
 pub struct StepIndex<'a> {
     graph: &'a Graph,

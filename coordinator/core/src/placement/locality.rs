@@ -39,12 +39,13 @@ impl State {
         if !self.has_several_workers() {
             return;
         }
-        let files = outputs.iter().filter_map(|OutputValue { key, value, .. }| {
-            match Artifact::from_output(key, value) {
-                Some(artifact) => large_artifact(&artifact),
-                None => large_data(value),
-            }
-        });
+        let files =
+            outputs.iter().filter_map(
+                |OutputValue { key, value, .. }| match Artifact::from_output(key, value) {
+                    Some(artifact) => large_artifact(&artifact),
+                    None => large_data(value),
+                },
+            );
         let files: Vec<InputFile> = files.collect();
         self.record_holder(worker, &files, self.last_applied);
     }
@@ -140,7 +141,8 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     // Which values a function needs is unknown here, so all count that the step may get.
     let mut remaining = FILES_READ_MAX;
     let arguments = bound.and_then(|bound| bound.arguments);
-    let given = arguments.map_or_else(|| scope::of_node(run, row), |overlay| Scope { overlay, base: None });
+    let given =
+        arguments.map_or_else(|| scope::of_node(run, row), |overlay| Scope { overlay, base: None });
     given.for_each_while(&mut |value| {
         files.extend(large_data(value));
         remaining -= 1;

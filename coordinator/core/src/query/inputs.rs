@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::artifact::{Artifact, PathPattern, self};
-use dagmar_common::graph::{Task};
+use dagmar_common::artifact::{self, Artifact, PathPattern};
+use dagmar_common::graph::Task;
 use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Rank, ValueView};
@@ -47,7 +47,7 @@ impl InputTracker {
         let input_patterns: Vec<PathPattern> =
             input_patterns.iter().filter_map(|text| PathPattern::new(text).ok()).collect();
         if !input_patterns.is_empty() {
-            inputs.extend(input_artifacts(enclosing.iter().chain([view]), input_patterns));
+            inputs.extend(input_artifacts(enclosing.iter().chain([view]), &input_patterns));
         }
         inputs.into_iter().collect()
     }

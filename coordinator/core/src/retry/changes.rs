@@ -250,7 +250,7 @@ impl Comparison<'_> {
             _ => Vec::new(),
         };
         let is_read = |name: &str| when.contains(name) || referenced.contains(&name);
-        self.external.parameters.keys().filter(|name| is_read(name)).cloned().collect()
+        self.external.parameters.iter().filter(|name| is_read(name)).cloned().collect()
     }
 
     /// Finds steps that write the same value and were reordered, which matters because the last

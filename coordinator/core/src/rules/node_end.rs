@@ -27,7 +27,13 @@ impl RunTurn<'_> {
         node.at = self.entry.index.0;
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
-let has_error = matches!(reason, EndReason::ConditionError | EndReason::SectionError | EndReason::ItemsError | EndReason::BindError);
+        let has_error = matches!(
+            reason,
+            EndReason::ConditionError
+                | EndReason::SectionError
+                | EndReason::ItemsError
+                | EndReason::BindError
+        );
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, StepArgument, Dimension, DimensionValues, ItemSource, MapItems,
+    Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Graph, ItemSource,
+    MapItems, NodeKind, Section, StepArgument,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus::{self, Failed, Skipped, Succeeded};
