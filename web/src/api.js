@@ -50,26 +50,31 @@ export class ApiError extends Error {
 const unavailable = () =>
   new ApiError({ code: UNAVAILABLE, message: "cannot reach the server" });
 
-async function post(method, message, signal) {
-  const request = {
-    method: "POST",
-    headers: {
-      "content-type": "application/json",
-      authorization: `Bearer ${sessionStorage.getItem(TOKEN_KEY) ?? ""}`,
-    },
-    body: JSON.stringify(message),
-    signal,
-  };
+function post(method, message, signal) {
+  const headers = { "content-type": "application/json" };
+  const body = JSON.stringify(message);
+  return send(`./dagmar.v1.${method}`, { method: "POST", headers, body, signal });
+}
+
+async function send(url, request) {
+  const authorization = `Bearer ${sessionStorage.getItem(TOKEN_KEY) ?? ""}`;
   let response;
   try {
-    response = await fetch(`./dagmar.v1.${method}`, request);
+    response = await fetch(url, { ...request, headers: { ...request.headers, authorization } });
   } catch (error) {
-    if (signal?.aborted) throw error;
+    if (request.signal?.aborted) throw error;
     throw unavailable();
   }
   if (response.ok) return response;
   const body = await response.json().catch(() => ({ message: `HTTP ${response.status}` }));
   throw new ApiError(body);
+}
+
+// The content of a file as a Blob. Its path is given in bytes, since it need not be UTF-8.
+export async function fetchArtifact(runId, step, path) {
+  const escaped = Array.from(path, (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
+  const url = `./artifacts/${runId}/${escaped}?step=${encodeURIComponent(step)}`;
+  return (await send(url, {})).blob();
 }
 
 // A unary call, such as call("RunService/ListRuns", {}).
@@ -125,7 +130,7 @@ export async function readRun(runId, signal) {
     remaining -= entries.length;
     return remaining > 0;
   }, signal);
-  return { ...result, isComplete: remaining > 0 };
+  return result;
 }
 
 export function decodeBase64(base64) {

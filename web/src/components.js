@@ -83,8 +83,8 @@ export function ErrorAlert({ error }) {
   </div>`;
 }
 
-// Parameters under `title`, then metrics and files.
-export function Values({ title, filesTitle = "Artifacts", values = [] }) {
+// Parameters under `title`, then metrics, and files if there is a `filesTitle`.
+export function Values({ title, filesTitle, values = [] }) {
   const described = values.map(describeValue);
   const ofKind = (expected) => described.filter(({ kind }) => kind === expected);
   const metrics = ofKind("metric");
@@ -95,7 +95,7 @@ export function Values({ title, filesTitle = "Artifacts", values = [] }) {
   return html`
     <${ValueList} title=${title} values=${parameters} />
     <${ValueList} title="Metrics" values=${metrics} />
-    <${ValueList} title=${filesTitle} values=${ofKind("file")} />`;
+    ${filesTitle && html`<${ValueList} title=${filesTitle} values=${ofKind("file")} />`}`;
 }
 
 function ValueList({ title, values }) {
@@ -104,7 +104,7 @@ function ValueList({ title, values }) {
     <h3>${title}</h3>
     <dl class="values">
       ${values.map(({ name, text }) => html`
-        <div key=${name}><dt>${name}</dt><dd><${Value} json=${text} /></dd></div>`)}
+        <div key=${name + text}><dt>${name}</dt><dd><${Value} json=${text} /></dd></div>`)}
     </dl>`;
 }
 

@@ -89,7 +89,7 @@ export function plural(count, noun) {
   return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }
 
-function formatSize(bytes) {
+export function formatSize(bytes) {
   const units = ["KiB", "MiB", "GiB", "TiB"];
   const power = Math.min(units.length, Math.floor(Math.log2(bytes || 1) / 10));
   if (power === 0) return plural(bytes, "byte");
@@ -105,8 +105,19 @@ const OUTPUT_KINDS = {
 // Describes a `NamedValue`. `kind` is undefined for outputs that only annotate the run log.
 export function describeValue({ kind: outputKind, name = "", json = "null" }) {
   const kind = OUTPUT_KINDS[outputKind];
-  const [, hash, bytes] = (kind === "file" && /^"(\w{12})\w* (\d+)/.exec(json)) || [];
-  return { kind, name, text: hash ? `${formatSize(Number(bytes))}, hash ${hash}` : json };
+  const describe = (hash, bytes) => `${formatSize(Number(bytes))}, hash ${hash.slice(0, 12)}`;
+  if (kind === "file") {
+    const words = json.slice(1, -1).split(" ");
+    const [directory, treeKey] = name.split("//");
+    if (!treeKey) return { kind, name, text: describe(words[0], words[1]) };
+    const text = `${plural(Number(words[2]), "file")}, ${describe(words[1], words[3])}`;
+    return { kind, name: `${directory || "."}/`, text };
+  }
+  const data = json.startsWith('{"dagmar_data": ') ? JSON.parse(json) : {};
+  if (typeof data.sha256 !== "string") return { kind, name, text: json };
+  const files = data.dagmar_data === "dir" ? `/, ${plural(data.files, "file")}` : "";
+  const text = `${data.name ?? data.type}${files}, ${describe(data.sha256, data.size)}`;
+  return { kind, name, text };
 }
 
 // Such as `3 done, 1 failed`.

@@ -2,9 +2,10 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { call, readRun, requestId } from "ui/api";
+import { Artifacts } from "ui/artifacts";
 import { ErrorAlert, IfAuthorized, RunState, ScrollBox, Values, html } from "ui/components";
 import {
-  ancestorsOf, describeValue, displayRow, formatCounts, formatDateTime, formatDuration, formatExit,
+  ancestorsOf, displayRow, formatCounts, formatDateTime, formatDuration, formatExit,
   isLive, isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
 } from "ui/format";
 import { Graph } from "ui/embedded_diagram";
@@ -174,13 +175,7 @@ function ApprovalButtons({ runId, path }) {
 function RunDetails({ runId, run }) {
   const load = (signal) => readRun(runId, signal);
   const { value } = useQuery(load, [runId, run.generation, run.status]);
-  const { record, nodes = [], isComplete } = value ?? {};
-  const [initial, final] = [record?.initialParameters, record?.finalParameters];
-  const files = nodes.flatMap(({ path, outputs = [] }) => outputs
-    .filter((output) => describeValue(output).kind === "file")
-    .map((output) => ({ ...output, name: `${output.name} from ${path}` })));
-  const filesTitle =
-    isComplete && files.length <= PAGE_SIZE ? "Artifacts" : "Artifacts (truncated)";
+  const [initial, final] = [value?.record?.initialParameters, value?.record?.finalParameters];
   const hasChanged = !isRunning(run) && JSON.stringify(initial) !== JSON.stringify(final);
   return html`
     <h2>Summary</h2>
@@ -189,7 +184,7 @@ function RunDetails({ runId, run }) {
     <${Values} title="Parameters" values=${initial} />
     ${hasChanged && html`<${Values} title="Final parameters" values=${final} />`}
     ${!isRunning(run) &&
-      html`<${Values} filesTitle=${filesTitle} values=${files.slice(0, PAGE_SIZE)} />`}`;
+      html`<${Artifacts} key=${runId} runId=${runId} step="" revision=${run.generation} />`}`;
 }
 
 function StepDetails({ runId, path, run, setError, refresh }) {
@@ -212,7 +207,9 @@ function StepDetails({ runId, path, run, setError, refresh }) {
     <${Logs} ...${{ runId, path, attempt, run }} />
     <${Values} title="Input parameters" filesTitle="Upstream artifacts"
       values=${parameters} />
-    <${Values} title="Outputs" values=${row?.outputs} />`;
+    <${Values} title="Outputs" values=${row?.outputs} />
+    <${Artifacts} key=${`${runId}/${path}`} runId=${runId} step=${path}
+      revision=${`${run.generation} ${row?.status}`} />`;
 }
 
 function Attempts({ attempts, attempt, setAttempt }) {

@@ -97,6 +97,16 @@ def test_results_are_downloaded_from_a_cluster(project: Project, tasks: Any, clu
     assert unknown.stdout == ""
 
 
+def test_files_in_directories_are_fetched(project: Project) -> None:
+    project.write("raw/a.txt", "input")
+    command = "mkdir out; printf 1 >out/a; printf 2 >out/b"
+    step = ShellTask("make", command, catalog=Catalog(put=["out"]))
+    run = Pipeline([step], parameters={"data": {"type": "dir", "default": "raw"}}).run()
+    texts = {name: path.read_text() for name, path in run.files.items()}
+    assert texts == {"data/a.txt": "input", "out/a": "1", "out/b": "2"}
+    assert (run["data"] / "a.txt").read_text() == "input"
+
+
 def test_progress_goes_to_a_replaced_stderr(capfd: pytest.CaptureFixture[str]) -> None:
     with contextlib.redirect_stderr(io.StringIO()) as stderr:
         Pipeline([ShellTask("a", "true")]).run()

@@ -28,7 +28,7 @@ steps:
       printf 0123456789 > a.txt; printf old > sub/b.txt; printf odd > "$(printf 'caf\351')"
       printf true > run.sh; chmod +x run.sh; ln -s ../a.txt sub/link
     catalog: {put: [out]}
-  fail:
+  check:
     needs: [patch]
     command: printf why > report.txt; false
     catalog: {put: [report.txt]}
@@ -120,6 +120,39 @@ fn lineage_looks_into_directories() {
         assert!(patched[0].starts_with("produced by r/patch  from out/ (4 files) "), "{patched:?}");
         catalog(target, &["get", "r/make", "--to", "copy"]);
         assert_eq!(lineage("copy/out"), ["produced by r/make", "used by r/patch"]);
+    });
+}
+
+#[test]
+fn data_in_parameters_is_found_under_their_names() {
+    let pipeline = "
+parameters: {data: {type: dir, default: raw}}
+steps:
+  each:
+    type: map
+    iterate_on: data
+    iterate_as: part
+    index_as: n
+    branch:
+      steps:
+        fit:
+          command: model=m$n; mkdir -p $model; (cat $part; printf +) > $model/w.bin
+          returns: [{name: model, type: dir}]
+";
+    on_each_backend(pipeline, |target| {
+        fs::create_dir(target.project.path("raw")).expect("the project is writable");
+        target.project.write("raw/a", "first");
+        target.project.write("raw/b", "second");
+        let output = target.dagmar(&["run", "--run-id", "r"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(catalog(target, &["cat", "r", "data/a"]), "first");
+        assert_eq!(catalog(target, &["cat", "r", "model/1/w.bin"]), "second+");
+        assert_eq!(catalog(target, &["cat", "r/each[0].fit", "model/w.bin"]), "first+");
+        let lineage = catalog(target, &["lineage", "raw/b"]);
+        assert!(
+            lineage.ends_with("\n  input of r  as data/b\n  used by r/each[1].fit\n"),
+            "{lineage}"
+        );
     });
 }
 

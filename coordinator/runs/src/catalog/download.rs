@@ -25,6 +25,7 @@ const BATCH_BLOBS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 const BATCH_ENTRIES_MAX: usize = 100_000;
 const LISTED_CONFLICTS_MAX: usize = 5;
+const IN_CONTROL_DIR: &str = "this directory belongs to git or Dagmar";
 
 /// What a download has done.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -242,6 +243,9 @@ impl Destination {
     }
 
     fn obstacle(&mut self, Entry { path, kind }: &Entry) -> Option<&'static str> {
+        if is_in_control_dir(path) {
+            return Some(IN_CONTROL_DIR);
+        }
         let is_dir = *kind == EntryKind::EmptyDir;
         let dir = if is_dir { path } else { path.parent()? };
         if self.checked_dir.as_deref() != Some(dir) {
@@ -267,9 +271,7 @@ impl Destination {
         let Ok(inside) = real.strip_prefix(&self.root) else {
             return Some("its directory is a link to a place outside the destination");
         };
-        // A new hook or run there would be executed without ever being looked at.
-        let is_control_dir = CONTROL_DIRS.iter().any(|name| inside.starts_with(name));
-        is_control_dir.then_some("its directory belongs to git or Dagmar")
+        is_in_control_dir(inside).then_some(IN_CONTROL_DIR)
     }
 
     fn check(self) -> Result<(), Error> {
@@ -286,6 +288,11 @@ impl Destination {
             error
         })
     }
+}
+
+/// A new hook or run there would be executed without anybody having looked at it.
+fn is_in_control_dir(path: &Path) -> bool {
+    CONTROL_DIRS.iter().any(|name| path.starts_with(name))
 }
 
 /// The blobs of a service. Those of the last prefetch stay open.
@@ -346,7 +353,7 @@ mod tests {
         };
         assert!(admits("new/deep/a", false) && admits("dir/a", false));
         assert!(!admits("file", false) && admits("file", true));
-        for path in ["dir", "file/a/b", "up/a", ".git/hooks/pre-commit", "alias/hooks/pre-commit"] {
+        for path in ["dir", "file/a/b", "up/a", ".dagmar/a", "alias/hooks/pre-commit"] {
             assert!(!admits(path, true), "{path}");
         }
     }

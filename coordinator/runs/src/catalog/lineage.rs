@@ -10,10 +10,11 @@ use std::sync::Arc;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_api::{RunLog, RunService};
 use dagmar_common::artifact::{Artifact, PathPattern};
-use dagmar_common::data::{FileContent, FileLocation, TreeRef};
+use dagmar_common::data::{DataRef, FileContent, FileLocation, TreeRef, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind, is_inside};
 use dagmar_common::ids::Digest;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{FrameRecord, NodeRecord, RunLogEntry, unfold};
 use dagmar_common::step_path::format_step_path;
@@ -161,8 +162,7 @@ impl Search<'_> {
                     // A composite repeats the outputs of its steps.
                     RunLogEntry::Node(step) if step.frame_count == 0 => {
                         frames.retain(|outer| is_inside(&step.path, &outer.path));
-                        let received = received_values(&graph, &initial, &frames, &step);
-                        self.step(&graph, &step, &received, &mut lineage)?;
+                        self.step(&graph, &initial, &frames, &step, &mut lineage)?;
                     }
                     RunLogEntry::Node(_) | RunLogEntry::Repeated(_) => {}
                 }
@@ -175,16 +175,21 @@ impl Search<'_> {
     fn step(
         &mut self,
         graph: &Graph,
+        initial: &Values,
+        frames: &[FrameRecord],
         step: &NodeRecord,
-        received: &Values,
         lineage: &mut v1::RunLineage,
     ) -> Result<(), Error> {
         let (mut inputs, mut is_consumer) = (Vec::new(), false);
-        for (key, value) in received {
+        for (key, value) in &received_values(initial, step) {
             let Some(data) = self.data(key, value)? else { continue };
-            is_consumer |= !data.matches.is_empty()
-                && (Artifact::from_output(key, value).is_none()
-                    || gets_any(graph, &step.path, &data.matches));
+            if !data.matches.is_empty() {
+                is_consumer |= if OutputKind::File.matches(key) {
+                    gets_any(graph, &step.path, &data.matches)
+                } else {
+                    receives_any(graph, frames, key, value, &data.matches)
+                };
+            }
             inputs.push(data);
         }
         let artifact = self.first_match(&step.outputs)?;
@@ -277,28 +282,51 @@ impl Search<'_> {
     }
 }
 
-/// The artifacts and parameters of a step's last attempt. An item of a map has its own element
-/// instead of the whole collection.
-fn received_values(
+/// The artifacts and parameters of a step's last attempt.
+fn received_values(initial: &Values, step: &NodeRecord) -> BTreeMap<Arc<str>, Value> {
+    let Some(attempt) = step.attempts.last() else { return BTreeMap::new() };
+    initial.iter().chain(&attempt.parameters).cloned().collect()
+}
+
+/// Whether a step gets one of these files of a parameter. An item of a map over that parameter gets
+/// only its own.
+fn receives_any(
     graph: &Graph,
-    initial: &Values,
     frames: &[FrameRecord],
-    step: &NodeRecord,
-) -> Vec<(Arc<str>, Value)> {
-    let Some(attempt) = step.attempts.last() else { return Vec::new() };
-    let mut values: BTreeMap<_, _> = initial.iter().chain(&attempt.parameters).cloned().collect();
-    let components = if frames.is_empty() { None } else { graph.resolve_path(&step.path) };
-    for (frame, component) in frames.iter().zip(components.unwrap_or_default()) {
-        if let NodeKind::Composite(node) = graph.section(component.section).kind(component.node)
-            && let CompositeMode::Map { iterate_on, iterate_as, .. } = &graph.composite(node).mode
-        {
-            values.remove(iterate_on.as_str());
-            if let Ok(item) = Value::parse(&frame.label) {
-                values.entry(iterate_as.as_str().into()).or_insert(item);
-            }
-        }
+    name: &str,
+    value: &Value,
+    matches: &[Layer],
+) -> bool {
+    let Some((frame, index)) = frames.iter().find_map(|it| Some((it, item_of(graph, it, name)?)))
+    else {
+        return true;
+    };
+    let collection = directory_name(name);
+    // A label has the name of the item's file, or a list of names for a batch.
+    let batch = serde_json::from_str::<Vec<String>>(&frame.label).ok();
+    let is_directory = DataRef::from_value(value).is_some();
+    if batch.is_none() && !is_directory {
+        let element = collection.join(index);
+        return matches.iter().any(|layer| layer.path.starts_with(&element));
     }
-    values.into_iter().collect()
+    let names = batch.unwrap_or_else(|| vec![frame.label.to_string()]);
+    matches.iter().any(|layer| {
+        // Elements of a list have their index and a name, and files of a directory only a name.
+        let skipped = if is_directory { 1 } else { 2 };
+        let inner = display_path(&layer.path.iter().skip(skipped).collect::<PathBuf>());
+        layer.path == collection || names.contains(&inner)
+    })
+}
+
+/// The key of a frame, if it belongs to a map over this parameter.
+fn item_of<'f>(graph: &Graph, frame: &'f FrameRecord, parameter: &str) -> Option<&'f str> {
+    let (path, key) = frame.path.rsplit_once('.')?;
+    let last = graph.resolve_path(path)?.pop()?;
+    let NodeKind::Composite(node) = graph.section(last.section).kind(last.node) else {
+        return None;
+    };
+    let mode = &graph.composite(node).mode;
+    matches!(mode, CompositeMode::Map { iterate_on, .. } if iterate_on == parameter).then_some(key)
 }
 
 /// Whether the `get` patterns of a step select one of these files, or a part of a directory.

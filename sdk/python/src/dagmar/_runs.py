@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import pickle
 import re
+import shutil
 import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -113,17 +116,19 @@ class Run:
 
     @property
     def files(self) -> Mapping[str, Path]:
-        """The path of each artifact by name. Artifacts on a cluster are downloaded on first use."""
+        """The path of each file that `dagmar catalog ls -r` lists. It is fetched on first use."""
+        listing = json.loads(self._query("catalog", "ls", self.id, "-r", "--output", "json"))
         hashes = {
-            name: digest
-            for name, digest in self._artifact_hashes().items()
-            if not name.startswith(_objects.CATALOG_PREFIX)
+            _decode_name(row.get("path_bytes", row["path"])): row["sha256"]
+            for row in listing
+            if row["type"] == "file"
         }
         return _Artifacts(self, hashes)
 
     def __getitem__(self, name: str) -> Any:
         """The final value of a parameter. Pickled objects are loaded."""
-        value, hashes = self._expand(self.log["parameters"][name]), self._artifact_hashes()
+        value = self._with_paths(self._expand(self.log["parameters"][name]))
+        hashes = self._artifact_hashes()
         pickles = {ref: hashes[file] for ref, file in _object_references(value) if file in hashes}
         return _load_objects(value, dict(zip(pickles, self._download(list(pickles.values())))))
 
@@ -170,11 +175,25 @@ class Run:
 
     def _download(self, hashes: list[str]) -> list[Path]:
         """The paths of files in the local catalog, after downloading any that are missing."""
-        catalog = Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
+        catalog = _catalog_dir()
         missing = [digest for digest in hashes if not (catalog / digest).exists()]
         for start in range(0, len(missing), _MAX_FILES_PER_DOWNLOAD):
             self._query("catalog", "path", *missing[start : start + _MAX_FILES_PER_DOWNLOAD])
         return [catalog / digest for digest in hashes]
+
+    def _with_paths(self, value: Any) -> Any:
+        """Replaces file and directory values by copies, which last until the program ends."""
+        references: list[dict[str, Any]] = []
+        _replace_files(value, references.append)
+        if not references:
+            return value
+        directory = tempfile.mkdtemp(prefix="dagmar-")
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        command = ["catalog", "get-values", directory, *self._target_flags()]
+        _cli.query(command, json.dumps(references))
+        names = (_decode_name(reference["name"]) for reference in references)
+        paths = (Path(directory, str(index), name) for index, name in enumerate(names))
+        return _replace_files(value, lambda _: next(paths))
 
     def _expand(self, value: Any) -> Any:
         """Inlines large values, which the run log stores only as hashes."""
@@ -219,7 +238,12 @@ class _Artifacts(Mapping[str, Path]):
         self._run, self._hashes = run, hashes
 
     def __getitem__(self, name: str) -> Path:
-        return self._run._download([self._hashes[name]])[0]
+        path = _catalog_dir() / self._hashes[name]
+        if path.exists():
+            return path
+        # By name, because a hash does not tell which pack has a small file.
+        argument = f"{self._run.id}:{name}"
+        return Path(json.loads(self._run._query("catalog", "path", argument, "-o", "json"))[0])
 
     def __contains__(self, name: object) -> bool:
         return name in self._hashes
@@ -260,6 +284,25 @@ def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             yield step
         for branch in step["branches"].values():
             yield from _leaf_steps(branch["steps"])
+
+
+def _catalog_dir() -> Path:
+    return Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
+
+
+def _decode_name(name: str | list[int]) -> str:
+    """JSON has a name that is not UTF-8 as a list of bytes."""
+    return name if isinstance(name, str) else os.fsdecode(bytes(name))
+
+
+def _replace_files(value: Any, replace: Callable[[dict[str, Any]], Any]) -> Any:
+    if isinstance(value, list):
+        return [_replace_files(item, replace) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.get("dagmar_data") in ("file", "dir"):
+        return replace(value)
+    return {key: _replace_files(item, replace) for key, item in value.items()}
 
 
 def _describe_failure(step: Mapping[str, Any]) -> str:
