@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::{NodeRecord, RunLogEntry, Submission};
 use dagmar_storage::references::{BlobUses, References};
-use dagmar_storage::{BlobSource, BlobStore, CodeManifest, InputFingerprints};
+use dagmar_storage::{BlobSource, BlobStore, InputFingerprints};
 
 use crate::{Retention, code_snapshots};
 

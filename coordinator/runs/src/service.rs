@@ -1,5 +1,6 @@
 //! The implementation of [`RunService`]. Each method calls the module of its operation.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;

@@ -18,10 +18,11 @@ use dagmar_common::data::{self, DataRef, FileContent, FileLocation, display_path
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
+use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{
     ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
 };
-use dagmar_storage::{BlobSource, Footprint, files, hash, regular_file};
+use dagmar_storage::{BlobSource, files, hash, regular_file};
 use dagmar_supervisor::sync::lock;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;

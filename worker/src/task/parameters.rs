@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use dagmar_common::data;
 use dagmar_common::graph::BindError;
 use dagmar_common::lease::{MapNames, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;

@@ -1,7 +1,5 @@
 //! Tasks that name their inputs under `with`.
 
-use std::collections::BTreeMap;
-
 use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
@@ -56,7 +54,8 @@ fn a_missing_parameter_fails_the_task_without_an_attempt() {
 /// The tasks that run again if `parameter` changes, and the graph becomes `changed`.
 fn rerun(earlier: &Graph, changed: &Graph, parameter: &str) -> Vec<String> {
     let external = ExternalChanges {
-        parameters: BTreeMap::from([(parameter.into(), None)]),
+        parameters: [parameter.into()].into(),
+        item_edit: &|_| None,
         reads_list: &|_, _| true,
         changed_files: &|_, _| Vec::new(),
         has_stand_ins: false,

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::data;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::json_list;
-use dagmar_common::map_items::{self, ItemsRequest};
+use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::Submission;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;

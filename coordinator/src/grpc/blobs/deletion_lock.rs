@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
 use dagmar_runs::{blobs, data_parameters};
-use dagmar_storage::references::{BlobUses, References};
+use dagmar_storage::references::BlobUses;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;

@@ -9,7 +9,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -115,18 +115,24 @@ class Run:
 
     @property
     def files(self) -> Mapping[str, Path]:
-        """The path of each artifact by name. Artifacts on a cluster are downloaded on first use."""
-        return _Artifacts(self, self._artifact_hashes())
+        """The path of each file that `dagmar catalog ls -r` lists. It is fetched on first use."""
+        listing = json.loads(self._query("catalog", "ls", self.id, "-r", "--output", "json"))
+        hashes = {
+            _decode_name(row.get("path_bytes", row["path"])): row["sha256"]
+            for row in listing
+            if row["type"] == "file"
+        }
+        return _Artifacts(self, hashes)
 
     def __getitem__(self, name: str) -> Any:
         """The final value of a parameter. Objects are loaded, and files and directories are paths.
 
-        These paths are temporary copies, which last until the program ends. In a list, a directory
-        stays a reference.
+        These paths are temporary copies, which last until the program ends.
         """
-        value = self._expand(self.log["parameters"][name])
-        self._download([data["sha256"] for data in _data.references(value) if _is_blob(data)])
-        return _data.replace_references(value, lambda data: self._load(data, name, data is value))
+        value = self._with_paths(self._expand(self.log["parameters"][name]))
+        hashes = [reference["sha256"] for reference in _data.references(value)]
+        paths = dict(zip(hashes, self._download(hashes)))
+        return _data.replace_references(value, lambda data: _load_object(paths[data["sha256"]]))
 
     def output(self, step: str = "") -> str:
         """Returns the log of one step, or of all steps."""
@@ -161,41 +167,27 @@ class Run:
     def __repr__(self) -> str:
         return f"<Run {self.id!r}{' ' + self.status if self._log else ''}>"
 
-    def _load(self, reference: dict[str, Any], parameter: str, is_whole_value: bool) -> Any:
-        if reference["dagmar_data"] == "object":
-            # Steps import this program under its file name, so pickles name its classes that way.
-            sys.modules.setdefault(Path(_locations.main_script()).stem, sys.modules["__main__"])
-            with self._download([reference["sha256"]])[0].open("rb") as file:
-                return _objects.read(file)
-        if not _is_blob(reference) and not is_whole_value:
-            return reference
-        directory = tempfile.mkdtemp(prefix="dagmar-")
-        atexit.register(shutil.rmtree, directory, ignore_errors=True)
-        name = reference["name"]
-        path = Path(
-            directory, Path(name if isinstance(name, str) else os.fsdecode(bytes(name))).name
-        )
-        if _is_blob(reference):
-            shutil.copyfile(self._download([reference["sha256"]])[0], path)
-        else:
-            self._query("catalog", "get", self.id, parameter, "--to", directory)
-        return path
-
-    def _artifact_hashes(self) -> dict[str, str]:
-        return {
-            entry["name"]: entry["data_hash"]
-            for step in _leaf_steps(self.log["steps"])
-            for entry in step["data_catalog"]
-            if entry["stage"] == "put"
-        }
-
     def _download(self, hashes: list[str]) -> list[Path]:
         """The paths of files in the local catalog, after downloading any that are missing."""
-        catalog = Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
+        catalog = _catalog_dir()
         missing = [digest for digest in hashes if not (catalog / digest).exists()]
         for start in range(0, len(missing), _MAX_FILES_PER_DOWNLOAD):
             self._query("catalog", "path", *missing[start : start + _MAX_FILES_PER_DOWNLOAD])
         return [catalog / digest for digest in hashes]
+
+    def _with_paths(self, value: Any) -> Any:
+        """Replaces file and directory values by copies, which last until the program ends."""
+        references: list[dict[str, Any]] = []
+        _replace_files(value, references.append)
+        if not references:
+            return value
+        directory = tempfile.mkdtemp(prefix="dagmar-")
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        command = ["catalog", "get-values", directory, *self._target_flags()]
+        _cli.query(command, json.dumps(references))
+        names = (_decode_name(reference["name"]) for reference in references)
+        paths = (Path(directory, str(index), name) for index, name in enumerate(names))
+        return _replace_files(value, lambda _: next(paths))
 
     def _expand(self, value: Any) -> Any:
         """Inlines large values, which the run log stores only as hashes."""
@@ -240,7 +232,12 @@ class _Artifacts(Mapping[str, Path]):
         self._run, self._hashes = run, hashes
 
     def __getitem__(self, name: str) -> Path:
-        return self._run._download([self._hashes[name]])[0]
+        path = _catalog_dir() / self._hashes[name]
+        if path.exists():
+            return path
+        # By name, because a hash does not tell which pack has a small file.
+        argument = f"{self._run.id}:{name}"
+        return Path(json.loads(self._run._query("catalog", "path", argument, "-o", "json"))[0])
 
     def __contains__(self, name: object) -> bool:
         return name in self._hashes
@@ -255,9 +252,11 @@ class _Artifacts(Mapping[str, Path]):
         return f"<files {list(self)}>"
 
 
-def _is_blob(reference: dict[str, Any]) -> bool:
-    """Whether the data is one file of the catalog, named by its hash."""
-    return {"tree", "pack", "bucket", "stored"}.isdisjoint(reference)
+def _load_object(path: Path) -> Any:
+    # Steps import this program under its file name, so pickles name its classes that way.
+    sys.modules.setdefault(Path(_locations.main_script()).stem, sys.modules["__main__"])
+    with path.open("rb") as file:
+        return _objects.read(file)
 
 
 def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
@@ -267,6 +266,25 @@ def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             yield step
         for branch in step["branches"].values():
             yield from _leaf_steps(branch["steps"])
+
+
+def _catalog_dir() -> Path:
+    return Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
+
+
+def _decode_name(name: str | list[int]) -> str:
+    """JSON has a name that is not UTF-8 as a list of bytes."""
+    return name if isinstance(name, str) else os.fsdecode(bytes(name))
+
+
+def _replace_files(value: Any, replace: Callable[[dict[str, Any]], Any]) -> Any:
+    if isinstance(value, list):
+        return [_replace_files(item, replace) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.get("dagmar_data") in ("file", "dir"):
+        return replace(value)
+    return {key: _replace_files(item, replace) for key, item in value.items()}
 
 
 def _describe_failure(step: Mapping[str, Any]) -> str:
