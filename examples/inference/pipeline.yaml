@@ -13,7 +13,7 @@ steps:
     description: Validate and store the model.
     command_type: python
     command: steps.prepare_model
-    catalog: {put: [out/model.onnx]}
+    returns: [{name: classifier, type: file}]
 
   split:
     description: Divide the rows into shards.
@@ -35,19 +35,17 @@ steps:
           command: steps.predict
           retry: {max_attempts: 3, backoff: 1s}
           timeout: 10m
-          catalog: {get: [out/model.onnx]}
-          returns: [parts]
+          returns: [{name: parts, type: file}]
 
   merge:
     description: Join the predictions of all shards.
     needs: [each]
     command_type: python
     command: steps.merge
-    catalog: {get: [out/parts], put: [out/predictions.csv]}
+    returns: [{name: predictions, type: file}]
 
   check:
     description: Verify that every row has one prediction.
     needs: [merge]
     command_type: python
     command: steps.check
-    catalog: {get: [out/predictions.csv]}

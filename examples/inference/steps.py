@@ -1,21 +1,18 @@
 """The steps of the batch inference."""
 
 import csv
+import os
 import sys
 from collections import Counter
 from dataclasses import dataclass
 from math import isfinite
 from pathlib import Path
 
-import dagmar
 import onnx
 import onnxruntime
 
 from demo import build_model, read_features
 
-MODEL = Path("out/model.onnx")
-PARTS = Path("out/parts")
-PREDICTIONS = Path("out/predictions.csv")
 BATCH_SIZE = 256
 
 
@@ -25,27 +22,32 @@ class Shard:
     stop: int
 
 
-def prepare_model(model: str) -> None:
-    """Validate the model and store it as an artifact, so that the run records what it used."""
+def scratch(name: str) -> Path:
+    """A path in the step's private directory, which concurrent steps do not share."""
+    return Path(os.environ["DAGMAR_SCRATCH"], name)
+
+
+def prepare_model(model: str) -> Path:
+    """Validate the model and return it as a file, so that the run records what it used."""
     proto = onnx.load(model) if model else build_model()
     onnx.checker.check_model(proto)
-    MODEL.parent.mkdir(exist_ok=True)
-    onnx.save(proto, MODEL)
+    path = scratch("model.onnx")
+    onnx.save(proto, path)
+    return path
 
 
 def split(rows: int, shard_size: int) -> list[Shard]:
     return [Shard(start, min(start + shard_size, rows)) for start in range(0, rows, shard_size)]
 
 
-def predict(shard: Shard) -> Path:
+def predict(classifier: Path, shard: Shard) -> Path:
     """Classify one shard, and return the path of its predictions."""
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1  # A step has one CPU unless it sets `resources`.
-    session = onnxruntime.InferenceSession(MODEL, options, providers=["CPUExecutionProvider"])
+    session = onnxruntime.InferenceSession(classifier, options, providers=["CPUExecutionProvider"])
     (model_input,) = session.get_inputs()
 
-    part = PARTS / f"{shard.start}-{shard.stop}.csv"
-    PARTS.mkdir(exist_ok=True)
+    part = scratch("part.csv")
     with part.open("w", newline="") as file:
         writer = csv.writer(file)
         for start in range(shard.start, shard.stop, BATCH_SIZE):
@@ -54,24 +56,24 @@ def predict(shard: Shard) -> Path:
             scores = session.run(None, {model_input.name: features})[0]
             for id_, row in zip(ids, scores, strict=True):
                 writer.writerow([id_, row.argmax(), f"{row.max():.4f}"])
-    # The name depends on the shard, so the pipeline file cannot declare it.
-    dagmar.put_in_catalog(str(part))
     return part
 
 
-def merge(parts: list[Path]) -> None:
-    with PREDICTIONS.open("w") as file:
+def merge(parts: list[Path]) -> Path:
+    path = scratch("predictions.csv")
+    with path.open("w") as file:
         file.write("id,label,score\n")
         file.writelines(part.read_text() for part in parts)
+    return path
 
 
-def check(rows: int) -> None:
+def check(predictions: Path, rows: int) -> None:
     """Fail unless every row has exactly one prediction, with a finite score."""
-    with PREDICTIONS.open(newline="") as file:
-        predictions = list(csv.DictReader(file))
-    if [int(row["id"]) for row in predictions] != list(range(rows)):
-        sys.exit(f"expected one prediction for each of {rows} rows, found {len(predictions)}")
-    if not all(isfinite(float(row["score"])) for row in predictions):
+    with predictions.open(newline="") as file:
+        table = list(csv.DictReader(file))
+    if [int(row["id"]) for row in table] != list(range(rows)):
+        sys.exit(f"expected one prediction for each of {rows} rows, found {len(table)}")
+    if not all(isfinite(float(row["score"])) for row in table):
         sys.exit("some scores are NaN or infinite")
-    labels = Counter(int(row["label"]) for row in predictions)
+    labels = Counter(int(row["label"]) for row in table)
     print(f"{rows} predictions, by label: {dict(sorted(labels.items()))}")

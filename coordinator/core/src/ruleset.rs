@@ -122,6 +122,7 @@ constants! {
     24 finalizer_timeout: Span = limits::FINALIZER_TIMEOUT, baseline Span::from_secs(300);
     25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
     26 other_worker_timeout: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
+    27 failed_items_bytes: u32 = limits::FAILED_ITEMS_BYTES_MAX as u32, baseline 1 << 20;
 }
 
 impl Ruleset {

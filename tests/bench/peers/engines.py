@@ -31,10 +31,8 @@ COMMON_CASES = cases("hello", "fan", "chain", "model", "frame", "files", "files-
 DAGMAR_CASES = [
     *cases("hello", "fan", "chain"),
     Case("model", reduced_size=6),
-    *cases("frame", "files"),
-    Case("files-many", known_limit=500),
-    *cases("files-map", "edit"),
-    *cases("model/warm", "model/batch", "frame/npy", "files-many/tar", "edit/env"),
+    *cases("frame", "files", "files-many", "files-map", "edit"),
+    *cases("model/warm", "model/batch", "edit/env"),
 ]
 
 ENGINES = {
@@ -48,7 +46,7 @@ ENGINES = {
         program="dagmar",
         cases=[
             *DAGMAR_CASES,
-            *cases("files-map/unrolled", "runs"),
+            Case("runs"),
             Case("runs/sdk", reduced_size=30),
         ],
         start_server=servers.dagmar,

@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
     if options.output:
         results.save(options.output)
     print(report.terminal_table(results))
-    failures = sum(row.status not in (Status.OK, Status.REFUSED) for row in rows)
+    failures = sum(row.status != Status.OK for row in rows)
     if failures:
         print(f"error: {failures} of {len(rows)} measurements failed", file=sys.stderr)
     return 1 if failures else 0

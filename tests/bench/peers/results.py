@@ -9,8 +9,6 @@ from typing import Any, Self
 
 class Status(StrEnum):
     OK = "ok"
-    # The engine rejected the workload because of a known limit.
-    REFUSED = "refused"
     FAILED = "failed"
     TIMED_OUT = "timed out"
 

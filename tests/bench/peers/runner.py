@@ -29,10 +29,6 @@ class CaseError(Exception):
     """A case did not produce the correct result."""
 
 
-class NoResultError(CaseError):
-    """A program exited before it reported a result."""
-
-
 @dataclass(frozen=True)
 class Settings:
     directory: Path
@@ -115,15 +111,12 @@ class Runner:
                     yield replace(measured, workload=name)
             return
         except CaseError as error:
-            over_limit = case.known_limit is not None and row.size > case.known_limit
-            refused = over_limit and isinstance(error, NoResultError)
-            status, reason = Status.REFUSED if refused else Status.FAILED, error
+            status, reason = Status.FAILED, error
         except (OSError, subprocess.SubprocessError) as error:
             self.server_env = None  # The server may still be busy, so it is replaced.
             timed_out = isinstance(error, TimeoutError)
             status, reason = Status.TIMED_OUT if timed_out else Status.FAILED, error
-        if status != Status.REFUSED:
-            print(f"error: {self.name} {case.name}: {reason}", file=sys.stderr)
+        print(f"error: {self.name} {case.name}: {reason}", file=sys.stderr)
         yield from (replace(row, workload=p.name, status=status) for p in phases if p.name)
 
     def start_server(self) -> Row:
@@ -218,7 +211,7 @@ class Runner:
         if timed_out:
             raise TimeoutError(f"no result after {self.settings.timeout_s:g} s")
         output = b"\n".join(lines[-20:]).decode(errors="replace")
-        raise NoResultError(f"the program exited without a result:\n{output}")
+        raise CaseError(f"the program exited without a result:\n{output}")
 
     def wait_until_idle(self) -> float:
         """Waits up to 10 s for work that a server has deferred, and returns its CPU time."""

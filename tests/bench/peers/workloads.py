@@ -42,8 +42,6 @@ class Case:
     name: str
     # A smaller size, if the full size would take too long. The time is then extrapolated.
     reduced_size: int | None = None
-    # The engine is known to refuse larger sizes, so an error there is expected.
-    known_limit: int | None = None
 
     @property
     def workload(self) -> str:

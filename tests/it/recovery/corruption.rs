@@ -309,10 +309,7 @@ steps:
     project.write("ok", "");
     let failed = project.dagmar(&["retry", "r"]);
     assert_eq!(failed.code, Some(1), "{failed:?}");
-    assert!(failed.err.contains("the value of parameter `words` is lost"), "{failed:?}");
-    assert!(failed.err.contains("dagmar retry r --step NAME"), "{failed:?}");
-    let refused = project.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("dagmar retry r --step count"), "{refused:?}");
+    assert!(failed.err.contains("dagmar retry r --step count"), "{failed:?}");
     let healed = project.dagmar(&["retry", "r", "--step", "count"]);
     assert_eq!(healed.code, Some(0), "{healed:?}");
 }

@@ -163,7 +163,7 @@ fn copy(from: &Path, to: &Path) {
             to.iter().chain(entry.path().iter().skip(from.iter().count())).collect();
         if entry.file_type().is_dir() {
             fs::create_dir_all(target).expect("it can be created");
-        } else {
+        } else if entry.file_type().is_file() {
             fs::copy(entry.path(), target).expect("it can be copied");
         }
     }

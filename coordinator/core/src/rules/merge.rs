@@ -6,7 +6,6 @@ use dagmar_common::artifact;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
-use dagmar_common::limits::FAILED_ITEMS_BYTES_MAX;
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 
@@ -63,7 +62,11 @@ impl RunTurn<'_> {
         }
         let row = self.run.groups.get_mut(group);
         if let Some(name) = &failures_as {
-            outputs = outputs.with(name, rank_of(rank, OutputSource::File), row.failure_list());
+            outputs = outputs.with(
+                name,
+                rank_of(rank, OutputSource::File),
+                row.failure_list(self.ruleset.failed_items_bytes),
+            );
         }
         row.outputs = outputs.clone();
         let (status, reason) = self.run.final_status(self.run.groups.get(group));
@@ -123,10 +126,10 @@ pub(crate) fn list_names(merged: &ValueView) -> Vec<Arc<str>> {
 
 impl GroupRow {
     /// The value of `failures_as`.
-    fn failure_list(&self) -> Value {
+    fn failure_list(&self, bytes_max: u32) -> Value {
         let mut entries = String::new();
         for index in &self.failing_items {
-            if entries.len() >= FAILED_ITEMS_BYTES_MAX {
+            if entries.len() >= bytes_max as usize {
                 break;
             }
             let item = self.displayed_item(*index);

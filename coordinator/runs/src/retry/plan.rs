@@ -113,7 +113,10 @@ pub fn check_results_exist(
     plan: &RetryPlan,
 ) -> Result<(), Error> {
     let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
-    let lost = find_lost(backend, plan.stored_results(), CHECKED_BLOBS_MAX, &find_missing)?;
+    let find = || find_lost(backend, plan.stored_results(), CHECKED_BLOBS_MAX, &find_missing);
+    // Reading a corrupt blob removes it, so a second search names the result that has lost it.
+    let lost =
+        find().or_else(|error| if error.code == Code::Damaged { find() } else { Err(error) })?;
     let results: BTreeSet<_> = lost.into_iter().map(|it| (&*it.step, result_name(it))).collect();
     if results.is_empty() {
         return Ok(());

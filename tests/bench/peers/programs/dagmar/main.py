@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 
-from dagmar import Catalog, Map, Parallel, Pipeline, PythonTask, pickled
+from dagmar import Catalog, Map, Parallel, Pipeline, PythonTask, directory, pickled
 
 import harness
 import work
@@ -73,8 +73,8 @@ def model_warm(n):
 @case("model/batch")
 def model_batch(n):
     half = PythonTask("half", work.predict_all, returns=["ys"])
-    halves = [list(range(i, n, 2)) for i in range(2)]
-    result = run([Map("each", half, iterate_on="halves", iterate_as="xs")], {"halves": halves})
+    each = Map("each", half, iterate_on="all", iterate_as="xs", batch=(n + 1) // 2)
+    result = run([each], {"all": list(range(n))})
     return harness.model_result([y for ys in result["ys"] for y in ys])
 
 
@@ -82,15 +82,6 @@ def model_batch(n):
 def frame(n):
     make = PythonTask("make", work.make_array, returns=[pickled("array")])
     return sum_branches(run([make, four_readers(work.sum_array)], {"n": n}))
-
-
-@case("frame/npy")
-def frame_npy(n):
-    """Passes a file instead of a value. Local steps share a directory and need no catalog."""
-    put = {"catalog": Catalog(put=["array.npy"])} if CLUSTER else {}
-    get = {"catalog": Catalog(get=["array.npy"])} if CLUSTER else {}
-    steps = [PythonTask("make", work.save_array, **put), four_readers(work.sum_saved_array, **get)]
-    return sum_branches(run(steps, {"n": n}))
 
 
 @case("files", "files-many")
@@ -105,37 +96,17 @@ def files_shared(n):
     return run([write_step(), read_step()], {"n": n})["sum"]
 
 
-@case("files-many/tar")
-def files_tar(n):
-    put, get = Catalog(put=["data.tar"]), Catalog(get=["data.tar"])
-    write = PythonTask("write", "variants:write_tar", returns=["xs"], catalog=put)
-    read = PythonTask("read", "variants:read_tar", returns=["sum"], catalog=get)
-    return run([write, read], {"n": n})["sum"]
-
-
 @case("files-map")
 def files_map(n):
-    """`get` cannot name the file of one item, so every item gets all files."""
-    write = write_step(catalog=Catalog(put=["data"]))
-    read = map_step(work.read_file, catalog=Catalog(get=["data"]))
-    return run([write, read, total_step()], {"n": n})["sum"]
+    write = PythonTask("write", "variants:write_directory", returns=[directory("data")])
+    item = PythonTask("item", "variants:read_path", returns=["ys"])
+    each = Map("each", item, iterate_on="data", iterate_as="path")
+    return run([write, each, total_step()], {"n": n})["sum"]
 
 
 @case("files-map/shared")
 def files_map_shared(n):
     return run([write_step(), map_step(work.read_file), total_step()], {"n": n})["sum"]
-
-
-@case("files-map/unrolled")
-def files_map_unrolled(n):
-    """Declares one step per file, which requires knowing the names before the run."""
-
-    def read(x):
-        options = {"returns": [f"y{x}"], "env": {"FILE": x}, "catalog": Catalog(get=[f"data/{x}"])}
-        return PythonTask("read", "variants:read_named_file", **options)
-
-    readers = Parallel("each", branches={f"b{x}": read(x) for x in range(n)})
-    return sum_branches(run([write_step(catalog=Catalog(put=["data"])), readers], {"n": n}))
 
 
 def run_cached_chain(n, last_function, **options):

@@ -1,24 +1,19 @@
-"""Steps that only variants use."""
+"""Steps that only this engine uses."""
 
 import os
-import subprocess
 
 import work
 
 
-def write_tar(n):
-    xs = work.write_files(n)
-    subprocess.run("tar cf data.tar data && rm -r data", shell=True, check=True)
-    return xs
+def write_directory(n):
+    work.write_files(n)
+    return "data"
 
 
-def read_tar(xs):
-    subprocess.run(["tar", "xf", "data.tar"], check=True)
-    return work.read_files(xs)
-
-
-def read_named_file():
-    return work.read_file(os.environ["FILE"])
+def read_path(path):
+    content = path.read_bytes()
+    assert len(content) == work.FILE_BYTES
+    return int(content[:10])
 
 
 def last(stamps):
