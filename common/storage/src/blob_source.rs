@@ -2,15 +2,17 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::Read as _;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::data::BucketObject;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use dagmar_common::limits::VALUES_BYTES_MAX;
 
 use crate::disk_space::{Disk, Footprint};
+use crate::regular_file;
 
 pub trait BlobSource {
     /// Opens a blob whose content has been verified.
@@ -21,11 +23,15 @@ pub trait BlobSource {
         Ok(())
     }
 
+    /// Reads a blob of at most the size of a value. A forged reference may name any blob.
     fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
-        let mut content = Vec::new();
-        let read = self.open_blob(blob)?.read_to_end(&mut content);
-        read.map(|_| content)
-            .map_err(|it| Error::storage("read", Path::new(&blob.to_string()), &it))
+        let read = regular_file::read(self.open_blob(blob)?, VALUES_BYTES_MAX as u64);
+        read.map_err(|error| match error.kind() {
+            ErrorKind::FileTooLarge => {
+                Error::new(Code::BadProject, format!("blob {blob} is too large for a value"))
+            }
+            _ => Error::storage("read", Path::new(&blob.to_string()), &error),
+        })
     }
 
     /// Fails unless `files` fit on the disk of `dir`. `blobs` are the sizes of the blobs that hold

@@ -218,12 +218,6 @@ impl BlobStore {
         read.map(|_| content).map_err(|error| self.read_error(blob, &error))
     }
 
-    pub fn text(&self, blob: Digest) -> Result<String, Error> {
-        let mut text = String::new();
-        let read = self.read(blob)?.read_to_string(&mut text);
-        read.map(|_| text).map_err(|error| self.read_error(blob, &error))
-    }
-
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
         loop {
             let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
@@ -238,6 +232,7 @@ impl BlobStore {
                     directory,
                     open: None,
                     complete,
+                    adopted: HashMap::new(),
                     _lock: lock,
                 });
             }
@@ -381,6 +376,8 @@ pub struct BlobWriter<'a> {
     directory: TempDir,
     open: Option<PartialBlob>,
     complete: BTreeSet<Digest>,
+    /// Adopted files as they were before hashing, by inode. A process may still have one open.
+    adopted: HashMap<u64, Stamp>,
     _lock: File,
 }
 
@@ -468,14 +465,15 @@ impl BlobWriter<'_> {
         {
             return self.add_open_file(source, from);
         }
-        let blob = hash(&source).map_err(to_error)?;
         // The step may have run as another user, with any permissions.
         let owner = rustix::process::geteuid().as_raw();
         let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
         fchown(&source, Some(owner), None)
             .and_then(|()| source.set_permissions(mode))
             .map_err(to_error)?;
+        let blob = hash(&source).map_err(to_error)?;
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
+        self.adopted.insert(metadata.ino(), Stamp::of(&metadata));
         self.complete.insert(blob);
         Ok((blob, metadata.len()))
     }
@@ -497,6 +495,12 @@ impl BlobWriter<'_> {
         for blob in &self.complete {
             let (staged, path) = (self.staged_path(*blob), self.store.path(*blob));
             let moved = File::open(&staged).and_then(|file| {
+                let found = Stamp::of(&file.metadata()?);
+                let adopted = self.adopted.get(&found.inode);
+                if adopted.is_some_and(|it| (it.size, it.modified) != (found.size, found.modified))
+                {
+                    return Err(io::Error::other("the file changed while it was being stored"));
+                }
                 file.set_modified(SystemTime::now())?;
                 fs::rename(staged, &path)?;
                 file.metadata()
@@ -675,5 +679,18 @@ mod tests {
             assert_eq!(content(&store, blob), Err(Code::Damaged));
             assert_eq!(content(&store, blob), Err(Code::NotFound));
         }
+    }
+
+    #[test]
+    fn an_adopted_file_that_is_still_written_is_not_stored() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(&dir.path().join("store")).unwrap();
+        let from = dir.path().join("from");
+        let mut still_open = File::create(&from).unwrap();
+        still_open.write_all(b"text").unwrap();
+        let mut writer = store.writer().unwrap();
+        let (blob, _) = writer.adopt_file(File::open(&from).unwrap(), &from).unwrap();
+        still_open.write_all(b" and more").unwrap();
+        assert!(writer.commit().is_err() && !store.contains(blob));
     }
 }

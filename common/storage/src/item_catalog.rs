@@ -96,4 +96,18 @@ mod tests {
         let listed = StoredItems(&store).for_each_file(&tree, &all, &mut |_, _| refuse.clone());
         assert_eq!(listed, refuse);
     }
+
+    #[test]
+    fn a_forged_reference_cannot_load_a_huge_blob() {
+        struct Huge;
+        impl BlobSource for Huge {
+            fn open_blob(&self, _: Digest) -> Result<std::fs::File, Error> {
+                let file = tempfile::tempfile().unwrap();
+                file.set_len(dagmar_common::limits::VALUES_BYTES_MAX as u64 + 1).unwrap();
+                Ok(file)
+            }
+        }
+        let read = StoredItems(&Huge).large_value(Digest::default());
+        assert_eq!(read.map(|text| text.len()).unwrap_err().code, Code::BadProject);
+    }
 }

@@ -4,8 +4,6 @@
 //! agree on what a run needs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
@@ -13,10 +11,9 @@ use dagmar_common::data::{self, DataRef, FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
-use dagmar_common::limits::VALUES_BYTES_MAX;
 use dagmar_common::value::Value;
 
-use crate::{BlobSource, regular_file, tree};
+use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobUse {
@@ -127,13 +124,7 @@ impl<'a> References<'a> {
     }
 
     fn large_value(&self, blob: Digest) -> Result<Value, Error> {
-        match regular_file::read(self.source.open_blob(blob)?, VALUES_BYTES_MAX as u64) {
-            Ok(text) => Ok(Value::from_raw_json(String::from_utf8_lossy(&text))),
-            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
-                Err(Error::new(Code::BadProject, format!("blob {blob} is too large for a value")))
-            }
-            Err(error) => Err(Error::storage("read", Path::new(&blob.to_string()), &error)),
-        }
+        Ok(Value::from_raw_json(String::from_utf8_lossy(&self.source.read_blob(blob)?)))
     }
 
     /// Visits the data in a value, and returns its large values.

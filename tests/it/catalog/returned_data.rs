@@ -157,3 +157,19 @@ def late():
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "2097152 1\n");
 }
+
+#[test]
+fn a_link_in_the_scratch_directory_does_not_store_files_of_the_host() {
+    let project = TestProject::with(
+        r#"
+steps:
+  a:
+    command: mkdir -p "$DAGMAR_SCRATCH/.dagmar" && ln -s /etc "$DAGMAR_SCRATCH/.dagmar/put"
+    catalog: {put: [passwd]}
+"#,
+    );
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(1), "{run:?}");
+    let log = project.run_log("r").expect("the run exists").to_string();
+    assert!(log.contains("the step did not write `passwd`"), "{log}");
+}

@@ -134,3 +134,24 @@ steps:
     assert_success(project.dagmar(&["approve", "r"]));
     assert_success(run.wait());
 }
+
+#[test]
+fn a_file_in_env_becomes_its_path() {
+    let pipeline = r#"
+steps:
+  make: {command: 'echo text > a.txt; data=a.txt', returns: [{name: data, type: file}]}
+  given: {needs: [make], env: {INPUT: "${data}"}, command: cat "$INPUT"}
+  python:
+    needs: [make]
+    env: {INPUT: "${data}"}
+    command_type: python-lambda
+    command: "lambda data: open(__import__('os').environ['INPUT']).read() + data.read_text()"
+    returns: [both]
+  show: {needs: [python], command: echo $both}
+"#;
+    locally_and_on_a_cluster(pipeline, |dagmar| {
+        assert_success(dagmar(&["run", "--run-id", "r"]));
+        assert_eq!(dagmar(&["logs", "r/given"]).out, "text\n");
+        assert_eq!(dagmar(&["logs", "r/show"]).out, "text text\n");
+    });
+}

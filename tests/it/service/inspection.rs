@@ -114,7 +114,7 @@ fn artifacts_are_traced_and_downloaded() {
         let temp = tempfile::tempdir().unwrap();
         let store = BlobStore::open(temp.path()).unwrap();
         service.download_blobs(&[blob], &store).unwrap();
-        assert_eq!(store.text(blob).unwrap(), "raw 1\n");
+        assert_eq!(store.content(blob).unwrap(), b"raw 1\n");
         let missing = service.download_blobs(&[Digest::of(b"other")], &store);
         assert_eq!(missing.unwrap_err().code, Code::NotFound);
     });

@@ -299,21 +299,22 @@ impl Workspaces {
 }
 
 /// Whether a task finds paths in its parameters. A function finds the references, and asks for
-/// those that it needs, unless its `env` has placeholders, which may stand for paths.
+/// those that it needs.
 pub fn gets_paths(task: &Task) -> bool {
     !matches!(task.function, Function::Process(TaskCommand::Python(_)))
-        || task
-            .environment
-            .env
-            .iter()
-            .any(|(_, text)| Template(text).placeholders().next().is_some())
+}
+
+/// Whether a task's `env` has placeholders, which may stand for paths.
+fn has_placeholders(task: &Task) -> bool {
+    task.environment.env.iter().any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
 /// container, so there a function gets all of them, too.
 pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     let mut has_data = false;
-    if gets_paths(&start.task) || !executor::for_task(&start.task).is_direct() {
+    let task = &start.task;
+    if gets_paths(task) || has_placeholders(task) || !executor::for_task(task).is_direct() {
         parameters::for_each_given(start, &mut |_, value| has_data |= may_hold_data(start, value));
     }
     has_data

@@ -94,7 +94,6 @@ pub fn with_upstream_files(
     for (path, file) in upstream.files().filter(|(_, file)| file.is_available()) {
         if let Some(name) = references.would_visit(working_dir, &display_path(path)) {
             add_file(&mut cache_key, &name, file.hash, file.is_executable);
-            add_file(&mut cache_key, &name, file.hash, file.is_executable);
         }
     }
     Ok(cache_key)

@@ -23,7 +23,7 @@ use super::EndedTrial;
 use super::catalog_get::parse_pattern;
 use super::matches::{Match, Matches};
 use crate::task::secrets::mask_path;
-use crate::untrusted_files;
+use crate::{run_as, untrusted_files};
 
 /// A larger notebook cannot be masked in memory, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
@@ -111,8 +111,7 @@ impl<'a> OutputWriter<'a> {
         for text in &catalog.put {
             let pattern = parse_pattern(text)?;
             let mut has_match = false;
-            let preserved = step.preserved.filter(|preserved| preserved.exists());
-            for directory in preserved.into_iter().chain([step.directory]) {
+            for directory in step.preserved.into_iter().chain([step.directory]) {
                 let is_preserved = directory != step.directory;
                 let is_skipped = |Match { path, found }: &Match| {
                     if is_preserved {
@@ -138,7 +137,7 @@ impl<'a> OutputWriter<'a> {
                 outputs.extend(output.map(|output| (output.key.clone(), output)));
             }
             if !has_match && step.has_succeeded && !catalog.is_optional {
-                return Err(no_match_error(text, step.directory));
+                return Err(run_as::impersonate(|| no_match_error(text, step.directory)));
             }
         }
         Ok(outputs.into_values().collect())
@@ -165,7 +164,7 @@ impl<'a> OutputWriter<'a> {
         }
         let base = Path::new(pattern.base());
         let is_empty_dir = || {
-            let entries = fs::read_dir(step.directory.join(base));
+            let entries = run_as::impersonate(|| fs::read_dir(step.directory.join(base)));
             pattern.is_whole_directory() && entries.is_ok_and(|mut it| it.next().is_none())
         };
         if head.is_empty() && !is_empty_dir() {

@@ -1,10 +1,10 @@
 //! Moves large output values into the blob store, leaving references in the outcome.
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value::reference;
 use dagmar_common::lease::OutputValue;
-use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
+use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX, VALUES_BYTES_MAX};
 
 use super::catalog_put::OutputWriter;
 
@@ -20,6 +20,12 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         if bytes <= LARGE_VALUE_BYTES && total <= OUTCOME_BYTES_MAX / 2 {
             break;
         }
+        // A value grows when references replace its paths, and readers refuse a larger one.
+        if bytes > VALUES_BYTES_MAX {
+            let (key, limit) = (&output.key, VALUES_BYTES_MAX >> 20);
+            return Err(Error::new(Code::BadProject, format!("`{key}` exceeds {limit} MiB"))
+                .with_help("returning a file or a directory instead"));
+        }
         let digest = Digest::of(output.value.raw_json().as_bytes());
         let reference = reference(digest, bytes);
         if reference.raw_json().len() >= bytes {
@@ -30,4 +36,23 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         output.value = reference;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::lease::OutputSource;
+    use dagmar_common::value::Value;
+    use dagmar_storage::BlobStore;
+
+    use super::*;
+
+    #[test]
+    fn a_value_that_nobody_could_read_is_not_stored() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let store = BlobStore::open(directory.path()).unwrap();
+        let value = Value::from_raw_json("1".repeat(VALUES_BYTES_MAX + 1));
+        let output = OutputValue { key: "a".into(), value, source: OutputSource::File };
+        let error = offload(&mut OutputWriter::new(&store), &mut [output]).unwrap_err();
+        assert_eq!(error.code, Code::BadProject);
+    }
 }

@@ -257,7 +257,8 @@ impl Workspaces {
         if let Some((path, _)) = run_as::impersonate(|| files.files().find(is_missing)) {
             return Err(Error::new(Code::NotFound, format!("{} was not stored", path.display())));
         }
-        if files.is_empty() {
+        // On a cluster the workspace is discarded, and already belongs to the task user.
+        if files.is_empty() || self.remote.is_some() {
             return Ok(());
         }
         Unpacker::new(self, Existing::ReplaceFiles).unpack(&files, current.directory())

@@ -21,6 +21,7 @@ use dagmar_common::value::Value;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{
     ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
+    for_each_entry,
 };
 use dagmar_storage::{BlobSource, files, hash, regular_file};
 use dagmar_supervisor::sync::lock;
@@ -76,6 +77,8 @@ struct Input {
 struct State {
     /// Files with an older `ctime` are intact. None if the input is not on disk.
     verified_at: Option<FileTime>,
+    /// Whether an earlier daemon unpacked it, whose operator may have allowed other buckets.
+    is_inherited: bool,
     /// How often the input was discarded.
     generation: u64,
     last_used: Option<SystemTime>,
@@ -160,6 +163,7 @@ impl SharedInputs {
             } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
                 let state = State {
                     verified_at: Some(read_verified_at(&directory).unwrap_or_default()),
+                    is_inherited: true,
                     last_used: entry.metadata().and_then(|it| it.modified()).ok(),
                     ..State::default()
                 };
@@ -241,6 +245,10 @@ impl Workspaces {
         let Some(path) = inputs.path_of(reference) else { return Ok(None) };
         let input = inputs.reserve(reference);
         let mut state = lock(&input.state);
+        if state.is_inherited {
+            self.check_allowed(reference)?;
+            state.is_inherited = false;
+        }
         let is_new =
             state.verified_at.is_none() || !self.verify(reference, &path, &input, &mut state)?;
         if is_new {
@@ -255,6 +263,23 @@ impl Workspaces {
             inputs.shrink();
         }
         Ok(Some(InputGuard { reference: reference.clone(), path, input, generation }))
+    }
+
+    /// Fails if this worker may not download the input.
+    fn check_allowed(&self, reference: &DataRef) -> Result<(), Error> {
+        let check = |content: &FileContent| match &content.location {
+            FileLocation::Bucket(object) => self.buckets.allowed_url(object).map(drop),
+            _ => Ok(()),
+        };
+        match reference {
+            DataRef::File { content, .. } => check(content),
+            DataRef::Dir { tree, .. } => {
+                for_each_entry(self, tree.root, Path::new(""), &mut |entry| {
+                    entry.content().map_or(Ok(()), check)
+                })
+            }
+            DataRef::Object { .. } => Ok(()),
+        }
     }
 
     /// Fails if an input was modified since it was acquired.
@@ -405,7 +430,9 @@ impl Workspaces {
             blob.metadata().ok().filter(|it| it.len() == content.size)?;
             files::create_dir_all(path.parent()?).ok()?;
             blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
-            fs::hard_link(store.path(content.hash), path).ok()
+            fs::hard_link(store.path(content.hash), path).ok()?;
+            // The store excuses a new `ctime` until it has seen the new link.
+            store.read(content.hash).ok().map(drop)
         };
         let mut entries = tree.into_entries();
         // What cannot be linked is copied, which also reports the errors.
@@ -448,15 +475,22 @@ fn changed_at(metadata: &Metadata) -> FileTime {
     (metadata.ctime(), metadata.ctime_nsec())
 }
 
-/// The name of an input's directory: `HASH-BYTES`.
+/// The name of an input's directory: `HASH-BYTES`. It covers the listing or the object from which
+/// the input is unpacked, so that a reference that only claims the hash does not find it.
 fn key_of(reference: &DataRef) -> String {
-    let kind = match reference {
-        DataRef::File { content, .. } => u8::from(content.is_executable),
-        DataRef::Dir { .. } => 2,
-        DataRef::Object { .. } => 3,
+    let (kind, origin) = match reference {
+        DataRef::File { content, .. } => {
+            let origin = match &content.location {
+                FileLocation::Bucket(object) => object.identity(content.size),
+                _ => Digest::default(),
+            };
+            (u8::from(content.is_executable), origin)
+        }
+        DataRef::Dir { tree, .. } => (2, tree.root),
+        DataRef::Object { .. } => (3, Digest::default()),
     };
     let name = reference.name().unwrap_or(Path::new("")).as_os_str().as_bytes();
-    let hash = Digest::of(&[&[kind][..], &reference.hash().0, name].concat());
+    let hash = Digest::of(&[&[kind][..], &reference.hash().0, &origin.0, name].concat());
     format!("{hash:.40}-{}", disk_bytes(reference))
 }
 

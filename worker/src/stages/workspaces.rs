@@ -15,11 +15,12 @@ use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
+use dagmar_common::map_items::ItemCatalog;
 use dagmar_common::output::OutputKind;
 use dagmar_storage::bucket::BucketReader;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{ContentReader, Existing, Tree, Unpacker, stays_inside};
-use dagmar_storage::{BlobSource, BlobStore, Download, artifact_mtime, code_snapshot};
+use dagmar_storage::{BlobSource, BlobStore, Download, StoredItems, artifact_mtime, code_snapshot};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
@@ -78,7 +79,7 @@ pub struct Workspaces {
     /// The limit of the local store, if it is a cache.
     pub(super) cache_bytes_max: u64,
     pub(super) min_free_bytes: Option<u64>,
-    buckets: BucketReader,
+    pub(super) buckets: BucketReader,
     fetches: Fetches,
     /// Held for reading while outputs are in the cache but not yet in the remote store.
     pub(super) storing_outputs: RwLock<()>,
@@ -180,11 +181,12 @@ impl Workspaces {
 
     /// The text of a large value, which is in the local store.
     pub fn read_large_value(&self, digest: Digest) -> Result<String, Error> {
-        let read = self.store().and_then(|store| store.text(digest));
-        match &self.remote {
-            None => read,
+        match self.store().and_then(|store| StoredItems(store).large_value(digest)) {
             // The next start fetches the value again.
-            Some(_) => read.map_err(|error| Error::new(Code::Busy, error.to_string())),
+            Err(error) if self.remote.is_some() && error.code != Code::BadProject => {
+                Err(Error::new(Code::Busy, error.to_string()))
+            }
+            read => read,
         }
     }
 
@@ -321,7 +323,10 @@ impl Workspaces {
             inputs.iter().try_for_each(|input| self.check_input(input))?;
         }
         let scratch = self.attempts.scratch_dir(outcome.fence);
-        let preserved = scratch.join(PUT_LINKS_SUBDIR);
+        // The step may have left a link there, to a directory that its container does not show.
+        let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
+        let preserved =
+            preserved.filter(|it| scratch.canonicalize().is_ok_and(|own| it.starts_with(own)));
         let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
         let step = PutSource {
@@ -329,7 +334,7 @@ impl Workspaces {
             has_succeeded,
             project: copy.map(|copy| (&*copy.path, &*copy.snapshot)),
             disposable: ended.workspace.as_ref().map(Workspace::path),
-            preserved: Some(&preserved),
+            preserved: preserved.as_deref(),
             inputs: &input_paths,
             masks: ended.masks.as_deref(),
         };

@@ -280,8 +280,13 @@ impl Environments {
             (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
             fit = parameters::add_variables(&values, &mut budget, &mut entries);
         }
+        // The parameters of a function still have their references.
+        let delivered = |name: &str| {
+            let value = values.get(name)?;
+            Some(self.attempts.as_ref().map_or_else(|| value.clone(), |it| it.with_paths(value)))
+        };
         for (name, value) in &start.task.environment.env {
-            let value = parameters::substitute(value, &start.scope, &values)?;
+            let value = parameters::substitute(value, &start.scope, &delivered)?;
             if name == PYTHON_PATH {
                 entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
                 continue;

@@ -38,18 +38,17 @@ pub fn file_text(values: &Parameters) -> String {
 }
 
 /// A value of `env` with the placeholders that the coordinator has left, such as the paths of
-/// files. `delivered` has the parameters as the process sees them. Fails with `InvalidData`.
+/// files. `delivered` looks up a parameter, with paths in place of references. Fails with `InvalidData`.
 pub fn substitute<'t>(
     text: &'t str,
     scope: &Scope,
-    delivered: &Parameters,
+    delivered: &dyn Fn(&str) -> Option<Value>,
 ) -> io::Result<Cow<'t, str>> {
     if Template(text).is_plain() {
         return Ok(text.into());
     }
     let values = |name: &str| scope.get(name).cloned();
-    let delivered = |name: &str| delivered.get(name).cloned();
-    let result = Template(text).to_delivered_variable(&values, &delivered);
+    let result = Template(text).to_delivered_variable(&values, delivered);
     result.map(Cow::Owned).map_err(|error| {
         io::Error::new(io::ErrorKind::InvalidData, BindError::in_template("env", text, error))
     })

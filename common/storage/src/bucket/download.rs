@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::data::BucketObject;
 use dagmar_common::error::{Code, Error};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -42,12 +43,17 @@ impl BucketReader {
     /// an async runtime.
     pub fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         let transfers = downloads.iter().map(|download| {
-            let url = ObjectUrl::parse(&download.object.url)?;
-            self.allowed.check(&url)?;
+            let url = self.allowed_url(&download.object)?;
             Ok(Transfer { store: self.client(&url)?, url, download })
         });
         let transfers: Vec<Transfer<'_>> = transfers.collect::<Result<_, Error>>()?;
         self.runtime()?.block_on(run_all(&transfers))
+    }
+
+    /// Fails unless this process may read the object.
+    pub fn allowed_url(&self, object: &BucketObject) -> Result<ObjectUrl, Error> {
+        let url = ObjectUrl::parse(&object.url)?;
+        self.allowed.check(&url).map(|()| url)
     }
 
     fn client(&self, url: &ObjectUrl) -> Result<Arc<dyn ObjectStore>, Error> {

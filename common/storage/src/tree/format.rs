@@ -17,6 +17,7 @@ use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_common::limits::TREE_ENTRIES_MAX;
 
 use super::{Entry, EntryKind, Validator, invalid};
 use crate::references::BlobUse;
@@ -27,6 +28,7 @@ const LEAF_ENTRIES_MIN: usize = 256;
 /// After the minimum, one path in this many ends a leaf.
 const LEAF_BOUNDARY_ODDS: u16 = 1_024;
 const LEAF_ENTRIES_MAX: usize = 4_096;
+const BRANCH_LEAVES_MAX: usize = TREE_ENTRIES_MAX.div_ceil(LEAF_ENTRIES_MIN);
 /// More than the largest leaf or branch of a valid tree.
 const NODE_BYTES_MAX: u64 = 64 << 20;
 
@@ -201,7 +203,26 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
         _ => Error::storage("read", Path::new(&blob.to_string()), &error),
     })?;
     let opened = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes);
-    encoding::decode(opened.map_err(|error| malformed(&error))?.1).map_err(|it| malformed(&it))
+    let body = opened.map_err(|error| malformed(&error))?.1;
+    if !has_valid_lengths(body) {
+        return Err(malformed(&"it has too many entries"));
+    }
+    encoding::decode(body).map_err(|it| malformed(&it))
+}
+
+/// Checks the lengths of the lists in an encoded [`Node`] before they are allocated: an entry takes
+/// 40 times more memory than storage, and each leaf of a branch costs a request.
+fn has_valid_lengths(body: &[u8]) -> bool {
+    const LEAF_VARIANT: u32 = 0;
+    match encoding::decode_first::<(u32, usize)>(body) {
+        Ok(((LEAF_VARIANT, packs), _)) => {
+            packs <= LEAF_ENTRIES_MAX
+                && encoding::decode_first::<(u32, Vec<Pack>, usize)>(body)
+                    .is_ok_and(|((_, _, entries), _)| entries <= LEAF_ENTRIES_MAX)
+        }
+        Ok(((_, leaves), _)) => leaves <= BRANCH_LEAVES_MAX,
+        Err(_) => false,
+    }
 }
 
 /// The files of a blob that is a leaf; none for any other blob.
@@ -277,4 +298,34 @@ fn bytes_of(path: &Path) -> &[u8] {
 
 fn path_of(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BlobStore;
+
+    #[test]
+    fn a_node_is_no_longer_than_a_writer_makes_it() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let is_read = |node: Node| {
+            let mut body = Vec::new();
+            encoding::encode_into(&node, &mut body);
+            let bytes = envelope::seal(EnvelopeKind::TreeNode, VERSION, &body);
+            let (blob, mut writer) = (Digest::of(&bytes), store.writer().unwrap());
+            writer.append(blob, &bytes, true).unwrap();
+            writer.commit().unwrap();
+            read_node(&store, blob).is_ok()
+        };
+        let leaf = |packs, entries| {
+            let packs = vec![Pack { blob: Digest::default(), size: 1 }; packs];
+            let entries = (0..entries).map(|_| (Vec::new(), StoredKind::EmptyDir)).collect();
+            is_read(Node::Leaf(Leaf { packs, entries }))
+        };
+        let branch = |leaves| is_read(Node::Branch(vec![(Vec::new(), Digest::default()); leaves]));
+        assert!(leaf(LEAF_ENTRIES_MAX, LEAF_ENTRIES_MAX) && branch(BRANCH_LEAVES_MAX));
+        assert!(!leaf(LEAF_ENTRIES_MAX + 1, 1) && !leaf(1, LEAF_ENTRIES_MAX + 1));
+        assert!(!branch(BRANCH_LEAVES_MAX + 1));
+    }
 }

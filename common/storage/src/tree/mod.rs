@@ -138,16 +138,20 @@ impl Tree {
         self.get(&self.follow_links(path)?)?.content()
     }
 
-    /// The path without links. None if links form a loop.
+    /// The path without links. None if links form a loop, or make it too long.
     fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
-            let link = path.ancestors().find_map(|ancestor| match &self.get(ancestor)?.kind {
-                EntryKind::Link(target) => Some((ancestor, target)),
-                _ => None,
-            });
-            let Some((link, target)) = link else { return Some(path) };
+            // Nothing is below a link, so a link on the path is the last entry that is not after it.
+            let before = &self.entries[..self.entries.partition_point(|it| *it.path <= *path)];
+            let above = before.last().filter(|entry| path.starts_with(&entry.path));
+            let Some(Entry { path: link, kind: EntryKind::Link(target) }) = above else {
+                return Some(path);
+            };
             path = through_link(&path, link, target);
+            if path.as_os_str().len() > TREE_PATH_BYTES_MAX {
+                break;
+            }
         }
         None
     }

@@ -305,3 +305,18 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
     References::new(&fixture.store, &mut visit).tree(stored.reference.root).unwrap();
     assert!(visited.keys().eq(&stored.blobs));
 }
+
+#[test]
+fn links_are_followed_only_as_far_as_a_path_can_reach() {
+    let link = |path: &str, target: &str| Entry {
+        path: Path::new(path).into(),
+        kind: EntryKind::Link(Path::new(target).into()),
+    };
+    let long = "x/".repeat(1_500);
+    let (to_b, to_c) = (format!("b/{long}"), format!("c/{long}"));
+    let links = vec![link("a", &to_b), link("b", &to_c), link("d/e", "../f"), link("f", "g")];
+    let tree = Tree::new(links).unwrap();
+    for (path, expected) in [("d/e/z", Some("g/z")), ("d/ee", Some("d/ee")), ("a", None)] {
+        assert_eq!(tree.follow_links(Path::new(path)), expected.map(PathBuf::from), "{path}");
+    }
+}

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_api::RunService;
 use dagmar_api::artifacts::{self, describe_entry, stored_content};
-use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path};
+use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::format_count;
@@ -140,6 +140,7 @@ fn write(
     into: &Path,
     overwrite: bool,
 ) -> Result<DownloadReport, Error> {
+    check_listing(&mut entries)?;
     let (mut report, mut target) = (DownloadReport::default(), Destination::new(into, overwrite));
     entries.retain(|entry| {
         let is_present = target.has(entry);
@@ -174,6 +175,20 @@ fn write(
         Unpacker::new(&ServiceBlobs::new(service, into), existing).unpack(&batch, into)?;
     }
     Ok(report)
+}
+
+/// Batches are validated one by one, so a later one could write through a link of an earlier one.
+fn check_listing(entries: &mut [Entry]) -> Result<(), Error> {
+    entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+    let is_valid = |index: usize| {
+        let path = &entries[index].path;
+        is_plain_path(path) && (index == 0 || !path.starts_with(&entries[index - 1].path))
+    };
+    let Some(index) = (0..entries.len()).find(|index| !is_valid(*index)) else { return Ok(()) };
+    let path = display_path(&entries[index].path);
+    Err(Error::new(Code::BadProject, "nothing was downloaded: the listing is invalid").with_detail(
+        format!("`{path}` is not a plain path, is repeated, or is below a file or link"),
+    ))
 }
 
 fn blob_of(entry: &Entry) -> Option<Digest> {
@@ -243,7 +258,7 @@ impl Destination {
     }
 
     fn obstacle(&mut self, Entry { path, kind }: &Entry) -> Option<&'static str> {
-        if is_in_control_dir(path) {
+        if self.is_in_control_dir(path) {
             return Some(IN_CONTROL_DIR);
         }
         let is_dir = *kind == EntryKind::EmptyDir;
@@ -271,7 +286,16 @@ impl Destination {
         let Ok(inside) = real.strip_prefix(&self.root) else {
             return Some("its directory is a link to a place outside the destination");
         };
-        is_in_control_dir(inside).then_some(IN_CONTROL_DIR)
+        self.is_in_control_dir(inside).then_some(IN_CONTROL_DIR)
+    }
+
+    /// A new hook or run there would be executed without anybody having looked at it. Below the
+    /// top, only the user's own directories count, since a data set may contain a repository.
+    fn is_in_control_dir(&self, path: &Path) -> bool {
+        let is_control = |dir: &&Path| CONTROL_DIRS.iter().any(|name| dir.ends_with(name));
+        path.ancestors()
+            .filter(is_control)
+            .any(|dir| dir.iter().count() == 1 || fs::symlink_metadata(self.root.join(dir)).is_ok())
     }
 
     fn check(self) -> Result<(), Error> {
@@ -288,11 +312,6 @@ impl Destination {
             error
         })
     }
-}
-
-/// A new hook or run there would be executed without anybody having looked at it.
-fn is_in_control_dir(path: &Path) -> bool {
-    CONTROL_DIRS.iter().any(|name| path.starts_with(name))
 }
 
 /// The blobs of a service. Those of the last prefetch stay open.
@@ -338,7 +357,7 @@ mod tests {
     fn only_differing_files_can_be_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
-        for name in [".git/hooks", "dir"] {
+        for name in [".git/hooks", "dir/.git"] {
             fs::create_dir_all(root.join(name)).unwrap();
         }
         fs::write(root.join("file"), "mine").unwrap();
@@ -352,9 +371,21 @@ mod tests {
             Destination::new(&root, overwrite).admit(&entry)
         };
         assert!(admits("new/deep/a", false) && admits("dir/a", false));
+        assert!(admits("new/.git/config", false) && !admits("dir/.git/hooks/pre-commit", true));
         assert!(!admits("file", false) && admits("file", true));
         for path in ["dir", "file/a/b", "up/a", ".dagmar/a", "alias/hooks/pre-commit"] {
             assert!(!admits(path, true), "{path}");
         }
+    }
+
+    #[test]
+    fn a_listing_cannot_lead_through_its_own_link() {
+        let is_valid = |paths: [&str; 3]| {
+            let kind = EntryKind::Link(Path::new(".git").into());
+            let link = |path| Entry { path: Path::new(path).into(), kind: kind.clone() };
+            check_listing(&mut paths.map(link)).is_ok()
+        };
+        assert!(is_valid(["x", "x.y", "a/x"]));
+        assert!(!is_valid(["x/hooks/pre-commit", "x.y", "x"]) && !is_valid(["x", "y", "../z"]));
     }
 }

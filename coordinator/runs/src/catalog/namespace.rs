@@ -264,13 +264,13 @@ impl<'a> DataFinder<'a> {
         Ok(())
     }
 
-    /// None if the value holds no references, or has been deleted.
+    /// None if the value holds no references, has been deleted, or is forged.
     fn read_large_value(&mut self, blob: Digest) -> Result<Option<Value>, Error> {
         if self.plain.contains(&blob) {
             return Ok(None);
         }
         let text = match self.source.read_blob(blob) {
-            Err(error) if error.code == Code::NotFound => Vec::new(),
+            Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Vec::new(),
             text => text?,
         };
         let value = Value::from_raw_json(String::from_utf8(text).unwrap_or_default());

@@ -90,3 +90,74 @@ fn the_path_of_an_input_is_text() {
     let path = input.unwrap().unwrap().path;
     assert!(path.ends_with("a/caf%E9.jpg") && path.is_file(), "{path:?}");
 }
+
+#[test]
+fn an_input_of_an_earlier_daemon_does_not_bypass_the_allow_list() {
+    let directory = TempDir::new().unwrap();
+    let allowed_inputs = dagmar_storage::bucket::AllowedInputs::Below(Vec::new());
+    let settings = StorageSettings { allowed_inputs, ..StorageSettings::single_user() };
+    let remote = Box::new(MemoryStore::default());
+    let stages = Stages::isolated(directory.path(), remote, None, settings, || {}).unwrap();
+    let object = BucketObject { url: "s3://b/k".into(), e_tag: Some("1".into()), version: None };
+    let hash = object.identity(4);
+    let [pinned, disguised] =
+        [FileLocation::Bucket(Arc::new(object)), FileLocation::Blob].map(|location| {
+            let content = FileContent { hash, size: 4, is_executable: false, location };
+            DataRef::File { name: "a".into(), content }
+        });
+    let path = stages.workspaces.inputs.path_of(&pinned).unwrap();
+    let input = path.parent().unwrap();
+    fs::create_dir_all(input).unwrap();
+    fs::write(&path, TEXT).unwrap();
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    fs::write(input.with_extension("verified"), format!("{} 0 {boot}", i64::MAX)).unwrap();
+    for (reference, code) in [(pinned, Code::Forbidden), (disguised, Code::NotFound)] {
+        assert_eq!(stages.workspaces.acquire_input(&reference).err().unwrap().code, code);
+    }
+}
+
+#[test]
+fn a_write_to_a_linked_blob_is_noticed_whatever_its_modification_time() {
+    let (remote, bytes) = (MemoryStore::default(), vec![1; 2 << 20]);
+    let (hash, size, location) = (remote.add(&bytes), bytes.len() as u64, FileLocation::Blob);
+    let content = FileContent { hash, size, is_executable: false, location };
+    let fixture = Fixture::isolated(&remote);
+    let (reference, workspaces) =
+        (DataRef::File { name: "a".into(), content }, &fixture.stages.workspaces);
+    let input = workspaces.acquire_input(&reference).unwrap().unwrap();
+    let modified = fs::metadata(&input.path).unwrap().modified().unwrap();
+    fs::set_permissions(&input.path, fs::Permissions::from_mode(0o644)).unwrap();
+    fs::write(&input.path, vec![2; bytes.len()]).unwrap();
+    fs::File::open(&input.path).unwrap().set_modified(modified).unwrap();
+    assert!(workspaces.check_input(&input).is_err());
+    assert!(
+        fs::read(workspaces.acquire_input(&reference).unwrap().unwrap().path).unwrap() == bytes
+    );
+}
+
+#[test]
+fn the_step_of_a_plugin_finds_its_data_without_the_socket() {
+    let remote = MemoryStore::default();
+    let (fixture, blob) = (Fixture::isolated(&remote), remote.add(TEXT));
+    let content =
+        FileContent { hash: blob, size: 4, is_executable: false, location: FileLocation::Blob };
+    let references = [
+        DataRef::File { name: "a".into(), content },
+        DataRef::Object { type_name: "bytes".into(), blob, size: 4 },
+    ];
+    let list = serde_json::Value::from_iter(references.iter().map(|it| it.to_value().to_json()));
+    let value = dagmar_common::value::Value::from_json(&list);
+    let mut start = testing::start(1, "true");
+    start.scope = Scope { overlay: ValueView::default().with(&"all".into(), 0, value), base: None };
+    Arc::make_mut(&mut start.task).environment.executor = Some("exec:remote".parse().unwrap());
+    fixture.stages.workspaces.prepare_inputs(&start).unwrap();
+    let scratch = fixture.stages.workspaces.attempts.scratch_dir(start.fence);
+    let listing = fs::read(scratch.join(".dagmar/provided.json")).unwrap();
+    let replies: Vec<serde_json::Value> = serde_json::from_slice(&listing).unwrap();
+    assert_eq!(replies.len(), references.len());
+    for (reply, reference) in replies.iter().zip(references) {
+        assert_eq!(DataRef::from_json(&reply["reference"]), Some(reference));
+        let path: Vec<u8> = serde_json::from_value(reply["path"].clone()).unwrap();
+        assert_eq!(fs::read(std::ffi::OsStr::from_bytes(&path)).unwrap(), TEXT);
+    }
+}
