@@ -95,7 +95,9 @@ impl State {
         for (file, size) in inputs {
             let holders = self.file_holders.get(file).into_iter().flatten();
             for (worker, _) in holders.filter(|(_, since)| *since <= at) {
-                *held.entry(*worker).or_default() += size;
+                // A reference may claim any size.
+                let bytes: &mut u64 = held.entry(*worker).or_default();
+                *bytes = bytes.saturating_add(*size);
             }
         }
         held
@@ -165,4 +167,16 @@ fn large_data(value: &Value) -> Option<InputFile> {
 fn large_input(hash: Digest, size: u64) -> Option<InputFile> {
     let [a, b, c, d, e, f, g, h, ..] = hash.0;
     (size >= FILE_BYTES_MIN).then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), size))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forged_sizes_do_not_overflow() {
+        let (mut state, inputs) = (State::default(), [(1, u64::MAX), (2, u64::MAX)]);
+        state.record_holder(WorkerNo(1), &inputs, LogIndex(1));
+        assert_eq!(state.held_bytes(&inputs, LogIndex(1))[&WorkerNo(1)], u64::MAX);
+    }
 }
