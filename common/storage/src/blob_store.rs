@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::ops::Deref;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -49,6 +50,34 @@ pub struct BlobStore {
     /// The blobs that this process has written or hashed. They are not hashed again while their
     /// files are unchanged.
     verified: Mutex<HashMap<Digest, Stamp>>,
+    /// How many [`PinnedBlobs`] hold each blob.
+    pinned: Mutex<HashMap<Digest, usize>>,
+}
+
+/// Blobs that a cache does not evict, because it may have the only copy.
+#[derive(Debug)]
+pub struct PinnedBlobs<'a> {
+    store: &'a BlobStore,
+    blobs: Vec<Digest>,
+}
+
+impl Deref for PinnedBlobs<'_> {
+    type Target = [Digest];
+
+    fn deref(&self) -> &[Digest] {
+        &self.blobs
+    }
+}
+
+impl Drop for PinnedBlobs<'_> {
+    fn drop(&mut self) {
+        let mut pinned = self.store.pinned();
+        for blob in &self.blobs {
+            if let Some(count @ 2..) = pinned.remove(blob) {
+                pinned.insert(*blob, count - 1);
+            }
+        }
+    }
 }
 
 /// The metadata that a write to a file changes.
@@ -98,7 +127,8 @@ impl BlobStore {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(BlobStore { root: root.to_owned(), cache: None, verified: Mutex::default() })
+        let (verified, pinned) = Default::default();
+        Ok(BlobStore { root: root.to_owned(), cache: None, verified, pinned })
     }
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
@@ -232,12 +262,13 @@ impl BlobStore {
             if let Ok(Some(lock)) = lock(directory.path())
                 && directory.path().exists()
             {
-                let complete = BTreeSet::new();
+                let (complete, reused) = Default::default();
                 return Ok(BlobWriter {
                     store: self,
                     directory,
                     open: None,
                     complete,
+                    reused,
                     _lock: lock,
                 });
             }
@@ -265,10 +296,27 @@ impl BlobStore {
     }
 
     /// Marks a blob as recently used, which delays its eviction from a cache.
-    pub fn touch(&self, blob: Digest) {
+    fn touch(&self, blob: Digest) {
         if self.is_cache() {
             self.renew(blob);
         }
+    }
+
+    /// Keeps this process from evicting blobs, also those that it has yet to commit.
+    pub fn pin(&self, blobs: Vec<Digest>) -> PinnedBlobs<'_> {
+        let mut pinned = self.pinned();
+        blobs.iter().for_each(|blob| *pinned.entry(*blob).or_default() += 1);
+        PinnedBlobs { store: self, blobs }
+    }
+
+    fn pinned(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
+        self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns false if the blob is pinned.
+    fn evict_blob(&self, blob: Digest) -> Result<bool, Error> {
+        let pinned = self.pinned();
+        if pinned.contains_key(&blob) { Ok(false) } else { self.remove(&[blob]).map(|()| true) }
     }
 
     fn record_growth(&self, bytes: u64) {
@@ -277,7 +325,7 @@ impl BlobStore {
             added_bytes.store(0, Ordering::Relaxed);
             let excess = |total: u64| total.saturating_sub(*bytes_max);
             if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
-                tracing::warn!("cannot evict files from {}: {error}", self.root.display());
+                tracing::warn!("cannot evict files: {error}");
             }
         }
     }
@@ -288,15 +336,10 @@ impl BlobStore {
         self.evict_except(|_| bytes, &HashMap::new(), is_idle)
     }
 
-    /// Like [`evict`](Self::evict), but it keeps the `needed` blobs, and evicts nothing if the
-    /// others add up to less than `bytes`.
-    pub fn make_room(
-        &self,
-        bytes: u64,
-        needed: &HashMap<Digest, u64>,
-        is_idle: bool,
-    ) -> Result<(), Error> {
-        self.evict_except(|total| if total < bytes { 0 } else { bytes }, needed, is_idle)
+    /// Evicts `bytes`, but not the `needed` blobs, and nothing if the others add up to less.
+    /// Recently used blobs go too: their readers fetch them again.
+    pub fn make_room(&self, bytes: u64, needed: &HashMap<Digest, u64>) -> Result<(), Error> {
+        self.evict_except(|total| if total < bytes { 0 } else { bytes }, needed, true)
     }
 
     fn evict_except(
@@ -309,8 +352,7 @@ impl BlobStore {
             return Ok(());
         }
         let min_age = if is_idle { Duration::ZERO } else { MIN_CACHE_AGE };
-        let evicted = self.shrink(excess, min_age, needed);
-        evicted.map_err(|error| Error::storage("evict files from", &self.root, &error))
+        self.shrink(excess, min_age, needed)
     }
 
     /// `excess` maps the total size of the blobs that are not `needed` to the bytes to evict.
@@ -319,25 +361,26 @@ impl BlobStore {
         excess: impl Fn(u64) -> u64,
         min_age: Duration,
         needed: &HashMap<Digest, u64>,
-    ) -> io::Result<()> {
+    ) -> Result<(), Error> {
         let (mut blobs, mut total) = (Vec::new(), 0);
-        for entry in fs::read_dir(&self.root)? {
-            let entry = entry?;
-            let metadata = entry.metadata()?;
-            let blob = entry.file_name().to_str().and_then(Digest::from_hex);
-            if metadata.is_file() && blob.is_none_or(|blob| !needed.contains_key(&blob)) {
+        for blob in self.list()?.into_iter().filter(|blob| !needed.contains_key(blob)) {
+            // Another thread may have evicted it.
+            if let Ok(metadata) = fs::metadata(self.path(blob))
+                && let Ok(used) = metadata.modified()
+            {
                 total += metadata.len();
-                blobs.push((metadata.modified()?, metadata.len(), entry.path()));
+                blobs.push((used, metadata.len(), blob));
             }
         }
         blobs.sort();
         let mut excess = excess(total);
-        for (used, size, path) in blobs {
+        for (used, size, blob) in blobs {
             if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {
                 break;
             }
-            fs::remove_file(path)?;
-            excess = excess.saturating_sub(size);
+            if self.evict_blob(blob)? {
+                excess = excess.saturating_sub(size);
+            }
         }
         Ok(())
     }
@@ -349,9 +392,9 @@ impl BlobStore {
             let used = self.last_used(*blob);
             used.is_some_and(|at| at.elapsed().map_or(true, |age| age < MIN_CACHE_AGE))
         };
-        let (used, unused): (Vec<_>, Vec<_>) = blobs.iter().copied().partition(is_used);
-        self.remove(&unused)?;
-        Ok(used.is_empty())
+        blobs.iter().try_fold(true, |are_removed, blob| {
+            Ok(!is_used(blob) && self.evict_blob(*blob)? && are_removed)
+        })
     }
 }
 
@@ -381,6 +424,8 @@ pub struct BlobWriter<'a> {
     directory: TempDir,
     open: Option<PartialBlob>,
     complete: BTreeSet<Digest>,
+    /// The complete blobs that are links to files of the store.
+    reused: BTreeSet<Digest>,
     _lock: File,
 }
 
@@ -423,8 +468,26 @@ impl BlobWriter<'_> {
 
     fn start_blob(&self, blob: Digest) -> Result<PartialBlob, Error> {
         let path = self.staged_path(blob);
+        if self.complete.contains(&blob) {
+            // The staged file may have other names.
+            files::remove_if_exists(&path)?;
+        }
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
         Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
+    }
+
+    /// Stages a link to an intact blob of the store. The commit then covers it like a new one: it is
+    /// synced, and it returns if it was evicted or collected meanwhile.
+    fn reuse(&mut self, blob: Digest) -> bool {
+        if !self.complete.contains(&blob)
+            && self.store.read(blob).is_ok()
+            && self.store.renew(blob)
+            && fs::hard_link(self.store.path(blob), self.staged_path(blob)).is_ok()
+        {
+            self.complete.insert(blob);
+            self.reused.insert(blob);
+        }
+        self.complete.contains(&blob)
     }
 
     /// Adds a blob that the caller has written to its staged path, and verified.
@@ -496,13 +559,23 @@ impl BlobWriter<'_> {
         let mut bytes = 0;
         for blob in &self.complete {
             let (staged, path) = (self.staged_path(*blob), self.store.path(*blob));
+            let is_reused = self.reused.contains(blob);
+            // Others can write to a reused file.
+            let is_verified = !is_reused
+                || fs::metadata(&staged).is_ok_and(|it| self.store.is_verified(*blob, &it));
             let moved = File::open(&staged).and_then(|file| {
                 file.set_modified(SystemTime::now())?;
-                fs::rename(staged, &path)?;
+                fs::rename(&staged, &path)?;
+                if is_reused {
+                    // Renaming one link of a file to another leaves both.
+                    let _ = fs::remove_file(&staged);
+                }
                 file.metadata()
             });
             let metadata = moved.map_err(|error| Error::storage("write", &path, &error))?;
-            self.store.mark_verified(*blob, &metadata);
+            if is_verified {
+                self.store.mark_verified(*blob, &metadata);
+            }
             bytes += metadata.len();
         }
         self.store.record_growth(bytes);
@@ -523,14 +596,11 @@ impl BlobWriter<'_> {
 impl BlobSink for BlobWriter<'_> {
     /// A corrupt blob counts as missing, so storing it again repairs it.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        let has = |blob: Digest| {
-            self.complete.contains(&blob) || self.store.read(blob).is_ok() && self.store.renew(blob)
-        };
-        Ok(blobs.iter().copied().filter(|blob| !has(*blob)).collect())
+        Ok(blobs.iter().copied().filter(|blob| !self.reuse(*blob)).collect())
     }
 
     fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
-        if self.missing(&[blob])?.is_empty() {
+        if self.reuse(blob) {
             return Ok(());
         }
         let path = self.staged_path(blob);
@@ -638,10 +708,56 @@ mod tests {
         assert_eq!(presence(), [false, true, false, true]);
 
         let needed = HashMap::from([(blobs[1], 40)]);
-        store.make_room(41, &needed, true).unwrap();
+        store.make_room(41, &needed).unwrap();
         assert_eq!(presence(), [false, true, false, true], "evicting would not have been enough");
-        store.make_room(40, &needed, true).unwrap();
+        store.make_room(40, &needed).unwrap();
         assert_eq!(presence(), [false, true, false, false]);
+    }
+
+    fn store_text(store: &BlobStore, text: &str) -> Digest {
+        let (blob, mut writer) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        writer.put_bytes(blob, text.into()).unwrap();
+        writer.commit().unwrap();
+        blob
+    }
+
+    #[test]
+    fn a_blob_is_evicted_only_after_its_last_pin() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open_cache(dir.path(), 100).unwrap();
+        let blob = store_text(&store, "output");
+        for pin in [(); 2].map(|()| store.pin(vec![blob])) {
+            store.evict(u64::MAX, true).unwrap();
+            assert!(store.contains(blob));
+            drop(pin);
+        }
+        store.evict(u64::MAX, true).unwrap();
+        assert!(!store.contains(blob));
+    }
+
+    #[test]
+    fn a_reused_blob_is_synced_and_survives_its_removal_before_the_commit() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let [written, queried] = ["one", "two"].map(|text| store_text(&store, text));
+        let mut writer = store.writer().unwrap();
+        writer.put_bytes(written, "one".into()).unwrap();
+        assert_eq!(writer.missing(&[queried]).unwrap(), []);
+        assert_eq!(writer.staged_paths().len(), 2);
+        store.remove(&[written, queried]).unwrap();
+        writer.commit_durably().unwrap();
+        assert_eq!([written, queried].map(|blob| store.text(blob).unwrap()), ["one", "two"]);
+    }
+
+    #[test]
+    fn a_commit_does_not_hide_the_corruption_of_a_reused_blob() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let (blob, mut writer) = (store_text(&store, "one"), store.writer().unwrap());
+        assert_eq!(writer.missing(&[blob]).unwrap(), []);
+        fs::write(store.path(blob), "onE").unwrap();
+        writer.commit().unwrap();
+        assert_eq!(content(&store, blob), Err(Code::Damaged));
     }
 
     #[test]

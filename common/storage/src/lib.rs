@@ -24,7 +24,7 @@ pub mod tree;
 pub mod upload;
 
 pub use blob_source::{BlobSource, Download, NoBlobs};
-pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
+pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, PinnedBlobs, hash};
 pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{

@@ -16,6 +16,9 @@ use dagmar_storage::references::{BlobUse, References};
 use crate::archive::Archive;
 use crate::{RunBackend, blobs};
 
+/// Blobs that are deleted at a time, while submissions wait.
+pub(crate) const BATCH_BLOBS: usize = 128;
+
 pub(crate) fn collect(
     backend: &impl RunBackend,
     request: &v1::CollectGarbageRequest,
@@ -56,9 +59,7 @@ pub(crate) fn collect(
     let garbage = Vec::from_iter(garbage);
     let mut sizes = backend.blob_sizes(&garbage)?;
     if !request.dry_run {
-        let deleted = backend.delete_unused(&garbage, cutoff)?;
-        backend.finish_collection(&deleted)?;
-        let deleted: HashSet<Digest> = deleted.into_iter().collect();
+        let deleted: HashSet<Digest> = sweep(backend, &garbage, cutoff)?.into_iter().collect();
         sizes.retain(|(blob, _)| deleted.contains(blob));
     }
     Ok(v1::CollectGarbageResponse {
@@ -66,6 +67,22 @@ pub(crate) fn collect(
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
         added_grace_period: Some(duration(extra_grace)),
     })
+}
+
+/// Deletes the garbage that has not been used since `cutoff`, and returns it. A submission that
+/// came during the scan has either used its blobs by now, or will find them missing.
+pub fn sweep(
+    backend: &impl RunBackend,
+    garbage: &[Digest],
+    cutoff: WallTime,
+) -> Result<Vec<Digest>, Error> {
+    let mut deleted = Vec::new();
+    for batch in garbage.chunks(BATCH_BLOBS) {
+        backend.block_submissions(&mut |_| {
+            backend.delete_unused(batch, cutoff).map(|unused| deleted.extend(unused))
+        })?;
+    }
+    backend.finish_collection(&deleted).map(|()| deleted)
 }
 
 /// The candidates that nothing references, apart from the `removed` runs. Fails if any other

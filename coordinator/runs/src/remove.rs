@@ -10,13 +10,11 @@ use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
-use crate::gc::{oldest_live_submission, unreferenced};
+use crate::gc::{BATCH_BLOBS, oldest_live_submission, unreferenced};
 use crate::{RunBackend, RunFootprint, RunHistory};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
 const SCANS_MAX: u32 = 3;
-/// Blobs that are deleted at a time, while submissions wait.
-const BATCH_BLOBS: usize = 128;
 
 pub(crate) fn remove(
     backend: &impl RunBackend,

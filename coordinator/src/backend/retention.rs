@@ -8,15 +8,15 @@ use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::{add_footprint, not_ended_error};
 use dagmar_runs::{Retention, RunBackend, RunFootprint, gc};
-use dagmar_storage::BlobSource;
 use dagmar_storage::references::References;
+use dagmar_storage::{BLOB_RETENTION, BlobSource};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
@@ -206,8 +206,8 @@ impl ClusterBackend {
         }
         let old = self.blobs.expired(now)?.into_iter().collect();
         let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
-        self.blobs.remove(&garbage)?;
-        self.finish_collection(&garbage).map(|()| garbage.len())
+        let cutoff = WallTime(now.0.saturating_sub_unsigned(Span::from(BLOB_RETENTION).0).max(0));
+        gc::sweep(self, &garbage, cutoff).map(|deleted| deleted.len())
     }
 
     /// Deletes the data of runs from this coordinator, and has the workers do the same.

@@ -90,27 +90,32 @@ impl ClusterBlobs {
     /// Locates the files of blobs. Call it outside the async runtime.
     pub fn locator(&self) -> Arc<BlobLocator> {
         let blobs = self.clone();
-        Arc::new(move |blob| blobs.ensure_local(blob).and_then(|()| blobs.store.locate(blob)))
+        Arc::new(move |blob| blobs.with_local(blob, BlobStore::locate))
     }
 
     /// Reads a blob. Call it outside the async runtime.
     pub fn read(&self, blob: Digest) -> Result<Vec<u8>, Error> {
-        self.ensure_local(blob)?;
-        self.store.content(blob)
+        self.with_local(blob, BlobStore::content)
     }
 
     /// Opens a blob. Call it outside the async runtime.
     pub fn open_file(&self, blob: Digest) -> Result<File, Error> {
-        self.ensure_local(blob)?;
-        self.store.read(blob)
+        self.with_local(blob, BlobStore::read)
     }
 
-    fn ensure_local(&self, blob: Digest) -> Result<(), Error> {
-        match &self.shared {
-            Some(shared) if !self.store.contains(blob) => {
-                self.runtime.block_on(shared.store.fetch(&self.store, &[blob]))
+    /// Only the shared store can tell that a blob is lost: garbage collection deletes what a lost
+    /// listing names. So a copy that is evicted or corrupt is fetched again.
+    fn with_local<T>(
+        &self,
+        blob: Digest,
+        read: impl Fn(&BlobStore, Digest) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        match (read(&self.store, blob), &self.shared) {
+            (Err(error), Some(shared)) if matches!(error.code, Code::NotFound | Code::Damaged) => {
+                self.runtime.block_on(shared.store.fetch(&self.store, &[blob]))?;
+                read(&self.store, blob)
             }
-            _ => Ok(()),
+            (result, _) => result,
         }
     }
 
@@ -152,15 +157,18 @@ impl ClusterBlobs {
     }
 
     /// Filters out the blobs that were stored or queried since `time`: a run about to be submitted
-    /// already relies on them. A shared store does not track queries.
+    /// already relies on them. Of a shared store, only the data of submissions is tracked.
     pub fn unused_since(
         &self,
         time: WallTime,
         blobs: impl IntoIterator<Item = Digest>,
     ) -> Vec<Digest> {
         let is_unused = |blob: &Digest| {
-            self.shared.is_some()
-                || self.store.last_used(*blob).is_none_or(|at| at <= clock::system(time))
+            let last_used = match self.shared {
+                Some(_) => self.renewed().get(blob).copied().map(clock::system),
+                None => self.store.last_used(*blob),
+            };
+            last_used.is_none_or(|at| at <= clock::system(time))
         };
         blobs.into_iter().filter(is_unused).collect()
     }
@@ -520,6 +528,36 @@ mod tests {
             NamedStore { store: store.clone(), id: "the store".to_owned(), cache_bytes_max: 100 };
         ClusterBlobs::open(&directory, Some(shared), runtime.handle()).unwrap();
         assert_eq!(runtime.block_on(store.missing(&[blob])).unwrap(), []);
+    }
+
+    /// A shared store with one blob, which is also in the cache.
+    fn with_shared_blob(dir: &Path, runtime: &Handle) -> (ClusterBlobs, Digest) {
+        let store = SharedStore::open("memory:").unwrap();
+        let shared = NamedStore { store: store.clone(), id: String::new(), cache_bytes_max: 100 };
+        let blobs = ClusterBlobs::open(&dir.join("blobs"), Some(shared), runtime).unwrap();
+        let (blob, mut writer) = (Digest::of(b"content"), blobs.store.writer().unwrap());
+        writer.append(blob, b"content", true).unwrap();
+        writer.commit().unwrap();
+        runtime.block_on(store.upload(&blobs.store, &[blob])).unwrap();
+        (blobs, blob)
+    }
+
+    #[test]
+    fn a_corrupt_copy_of_a_shared_blob_is_fetched_again() {
+        let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
+        let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
+        std::fs::write(blobs.store.path(blob), "contenT").unwrap();
+        assert_eq!(blobs.read(blob).unwrap(), b"content");
+    }
+
+    #[test]
+    fn data_that_is_submitted_during_a_scan_stays_in_a_shared_store() {
+        let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
+        let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
+        let cutoff = WallTime(clock::wall().0 - 1);
+        assert_eq!(blobs.unused_since(cutoff, [blob]), [blob]);
+        assert_eq!(blobs.renew_or_miss(&[blob]).unwrap(), []);
+        assert_eq!(blobs.unused_since(cutoff, [blob]), []);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use dagmar_common::data::{self, display_path};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
-use dagmar_storage::tree::Tree;
+use dagmar_storage::tree::{Entry, EntryKind, Tree};
 use dagmar_storage::{InputContext, InputReferences, VARIABLE_PREFIX, depends_on, hash};
 
 use crate::untrusted_files;
@@ -51,8 +51,13 @@ pub fn cache_key(
     for (name, value) in start.scope.flatten() {
         add(format!("parameter {name}"), data::identity(&value).raw_json());
     }
-    for (path, file) in inputs.iter().flat_map(Tree::files) {
-        add(format!("input {}", display_path(path)), &file.hash.to_string());
+    for Entry { path, kind } in inputs.iter().flat_map(Tree::entries) {
+        let state = match kind {
+            EntryKind::File(file) => fingerprint(file.hash, file.is_executable),
+            EntryKind::Link(target) => format!("link to {target:?}"),
+            EntryKind::EmptyDir => "directory".to_owned(),
+        };
+        add(format!("input {}", display_path(path)), &state);
     }
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
     let context = InputContext::new("", &values);
@@ -94,7 +99,6 @@ pub fn with_upstream_files(
     for (path, file) in upstream.files().filter(|(_, file)| file.is_available()) {
         if let Some(name) = references.would_visit(working_dir, &display_path(path)) {
             add_file(&mut cache_key, &name, file.hash, file.is_executable);
-            add_file(&mut cache_key, &name, file.hash, file.is_executable);
         }
     }
     Ok(cache_key)
@@ -135,6 +139,18 @@ mod tests {
 
     use super::*;
     use crate::testing;
+
+    #[test]
+    fn links_and_empty_directories_of_an_artifact_belong_to_the_cache_key() {
+        let directory = TempDir::new().unwrap();
+        let link = |target| EntryKind::Link(Path::new(target).into());
+        let keys = [link("v1"), link("v2"), EntryKind::EmptyDir].map(|kind| {
+            let tree = Tree::new(vec![Entry { path: Path::new("model/latest").into(), kind }]);
+            let (start, inputs) = (testing::start(1, "true"), [tree.unwrap()]);
+            cache_key(&start, &inputs, directory.path(), BTreeMap::new()).unwrap()
+        });
+        assert_eq!(std::collections::BTreeSet::from(keys).len(), 3);
+    }
 
     #[test]
     fn files_that_a_command_names_belong_to_its_cache_key() {

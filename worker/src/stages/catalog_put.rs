@@ -1,6 +1,6 @@
 //! Catalog `put`: stores the files that match a task's patterns.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +16,7 @@ use dagmar_storage::tree::{
     self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree,
     TreeWriter,
 };
-use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, files, hash};
+use dagmar_storage::{BlobStore, BlobWriter, PinnedBlobs, code_snapshot, files, hash};
 use dagmar_supervisor::masks::Masks;
 
 use super::EndedTrial;
@@ -77,13 +77,11 @@ pub struct OutputWriter<'a> {
     store: &'a BlobStore,
     /// Created on first use, since most steps store nothing.
     writer: Option<BlobWriter<'a>>,
-    /// Blobs that the outputs need, and that the store may have had before.
-    needed: BTreeSet<Digest>,
 }
 
 impl<'a> OutputWriter<'a> {
     pub fn new(store: &'a BlobStore) -> Self {
-        OutputWriter { store, writer: None, needed: BTreeSet::new() }
+        OutputWriter { store, writer: None }
     }
 
     pub fn blobs(&mut self) -> Result<&mut BlobWriter<'a>, Error> {
@@ -91,14 +89,15 @@ impl<'a> OutputWriter<'a> {
         Ok(self.writer.insert(writer))
     }
 
-    /// Makes the blobs visible, and returns all that the outputs need.
-    pub fn commit(mut self) -> Result<Vec<Digest>, Error> {
+    /// Makes the blobs visible, and returns all that the outputs need. Keep the result until they
+    /// are uploaded.
+    pub fn commit(self) -> Result<PinnedBlobs<'a>, Error> {
+        let blobs = self.store.pin(self.writer.iter().flat_map(BlobWriter::blobs).collect());
         if let Some(writer) = self.writer {
-            self.needed.extend(writer.blobs());
             // The upload is what makes the blobs of a cache durable.
             if self.store.is_cache() { writer.commit() } else { writer.commit_durably() }?;
         }
-        Ok(self.needed.into_iter().collect())
+        Ok(blobs)
     }
 
     /// Stores the matches of each pattern: one file as itself, anything else as a tree.
@@ -239,7 +238,6 @@ impl<'a> OutputWriter<'a> {
         if !is_hash_only && stored.reference.size >= REMEMBERED_BYTES_MIN {
             previous.replace(stored.reference.root);
         }
-        self.needed.extend(&stored.blobs);
         Ok(stored)
     }
 }

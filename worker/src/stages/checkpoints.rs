@@ -148,7 +148,7 @@ impl Workspaces {
         };
         let mut writer = OutputWriter::new(self.store()?);
         let all = tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
-        writer.commit()?;
+        let _pinned = writer.commit()?;
         let listing = all.blobs.difference(&all.tree.content_blobs()).copied().collect::<Vec<_>>();
         remote.send(self.store()?, &listing)?;
         let trees = artifacts.iter().filter_map(|artifact| match artifact {

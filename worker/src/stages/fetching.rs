@@ -111,13 +111,10 @@ impl Workspaces {
         self.clear_pool();
         self.inputs.evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
         let cache_disk = self.usable_disk(store.root())?;
-        // Readers fetch an evicted blob again, but a new output may exist only here.
-        let no_outputs = self.storing_outputs.try_write();
         let shortfall = cached.bytes.saturating_sub(cache_disk.free.bytes);
-        if let Err(error) = store.make_room(shortfall, blobs, no_outputs.is_ok()) {
+        if let Err(error) = store.make_room(shortfall, blobs) {
             warn!("{error}");
         }
-        drop(no_outputs);
         self.usable_disk(store.root())?.check(cached)
     }
 

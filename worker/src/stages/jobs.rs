@@ -113,7 +113,6 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             Some(JobResult::Prepared(start, prepared, lock))
         }
         Job::Publish { outcome, mut ended, is_awaited, lock } => {
-            let _storing = workspaces.storing_outputs.read();
             let has_succeeded = outcome.status == TrialStatus::Succeeded;
             if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
                 warn!("cannot save the checkpoint of lease {}: {error}", outcome.fence);

@@ -251,6 +251,10 @@ impl Workspaces {
             // Send the blobs again, so that retention treats them as new.
             return remote.send(store, &blobs);
         }
+        // Or removing the run that stored them could delete them before this run names them.
+        if let Some(blob) = blobs.iter().find(|blob| !store.renew(**blob)) {
+            return Err(Error::new(Code::NotFound, format!("blob {blob} was just deleted")));
+        }
         let files = self.files_in(outputs)?;
         let is_missing =
             |(path, file): &(&Path, &FileContent)| !file.is_available() && !current.has(path, file);
@@ -432,5 +436,33 @@ fn annotation(status: &serde_json::Value) -> OutputValue {
         key: OutputKind::CacheStatus.key(""),
         value: Value::from_json(status),
         source: OutputSource::File,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::SystemTime;
+
+    use dagmar_common::data::DataRef;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn a_cache_hit_renews_the_blobs_of_its_result() {
+        let directory = TempDir::new().unwrap();
+        let root = directory.path();
+        let workspaces = Workspaces::in_place(root, &root.join("workspaces"), &root.join("blobs"));
+        let (store, blob) = (workspaces.store().unwrap(), Digest::of(b"pickle"));
+        std::fs::write(store.path(blob), "pickle").unwrap();
+        File::open(store.path(blob)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let value = DataRef::Object { type_name: "Model".to_owned(), blob, size: 6 }.to_value();
+        let key = OutputKind::Parameter.key("model");
+        let snapshot = workspaces.snapshot(&testing::start(1, "true"), root).unwrap();
+        let outputs = [OutputValue { key, value, source: OutputSource::File }];
+        workspaces.restore(&outputs, &snapshot).unwrap();
+        assert!(store.last_used(blob) > Some(SystemTime::UNIX_EPOCH));
     }
 }

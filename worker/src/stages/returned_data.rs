@@ -1,6 +1,7 @@
 //! Stores the files, directories and objects that a step returns, and leaves references in their
 //! place.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataRef, display_path, is_plain_path};
@@ -44,6 +45,49 @@ pub fn names_data(output: &OutputValue, kinds: &ParameterKinds) -> bool {
     output.value.raw_json().starts_with(PICKLE_PREFIX) || kinds.kind(&output.key).is_data()
 }
 
+/// Turns the path of an input back into its reference, in outputs without a declared type. The path
+/// is valid only on this worker, and only until the input is evicted.
+pub fn restore_references(
+    task: &Task,
+    kinds: &ParameterKinds,
+    inputs: &[InputGuard],
+    outputs: &mut [OutputValue],
+) {
+    if inputs.is_empty() {
+        return;
+    }
+    let by_path = inputs.iter().filter_map(|it| Some((it.path.to_str()?, &it.reference))).collect();
+    for OutputValue { key, value, .. } in outputs {
+        let name = OutputKind::Parameter.name_in(key);
+        if name.is_some_and(|name| declared_kind(task, kinds, name) == ParameterKind::Any)
+            && value.raw_json().starts_with(['"', '['])
+        {
+            let mut json = value.to_json();
+            if replace_paths(&mut json, &by_path) {
+                *value = Value::from_json(&json);
+            }
+        }
+    }
+}
+
+/// Replaces a path, or the paths in a list. Returns whether there were any.
+fn replace_paths(json: &mut Json, inputs: &HashMap<&str, &DataRef>) -> bool {
+    if let Json::Array(items) = json {
+        return items.iter_mut().map(|it| replace_paths(it, inputs)).filter(|it| *it).count() > 0;
+    }
+    let Some(reference) = json.as_str().and_then(|path| inputs.get(path).copied()) else {
+        return false;
+    };
+    *json = reference.to_value().to_json();
+    true
+}
+
+/// The type of an output in `returns`, or else that of the parameter with its name.
+fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKind {
+    let returned = task.returns.iter().find(|it| it.name == name).map(|it| it.declared_type);
+    returned.filter(|it| *it != ParameterKind::Any).unwrap_or_else(|| kinds.kind(name))
+}
+
 /// The step whose outputs name data.
 pub struct Returner<'a> {
     pub task: &'a Task,
@@ -68,10 +112,7 @@ impl Returner<'_> {
                 *value = self.store_object(writer, name, value)?.to_value();
                 continue;
             }
-            let returned = self.task.returns.iter().find(|it| it.name == name);
-            let returned = returned.map(|it| it.declared_type);
-            let kind = returned.filter(|it| *it != ParameterKind::Any);
-            let kind = kind.unwrap_or_else(|| self.kinds.kind(name));
+            let kind = declared_kind(self.task, self.kinds, name);
             if kind.is_data() && value.raw_json().starts_with(['"', '[']) {
                 let mut json = value.to_json();
                 self.store_paths(writer, name, kind, &mut json)?;

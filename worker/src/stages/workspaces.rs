@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use dagmar_common::artifact::PathPattern;
@@ -80,8 +80,6 @@ pub struct Workspaces {
     pub(super) min_free_bytes: Option<u64>,
     buckets: BucketReader,
     fetches: Fetches,
-    /// Held for reading while outputs are in the cache but not yet in the remote store.
-    pub(super) storing_outputs: RwLock<()>,
     pub(super) results: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
@@ -115,7 +113,6 @@ impl Workspaces {
             min_free_bytes: settings.min_free_bytes,
             buckets: BucketReader::new(settings.allowed_inputs),
             fetches: Fetches::default(),
-            storing_outputs: RwLock::default(),
             results: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
             inputs: SharedInputs::new(
@@ -337,6 +334,7 @@ impl Workspaces {
         let artifacts = writer.put(catalog, &step)?;
         if let Some(attempt) = &attempt {
             let (task, kinds) = (&*ended.task, &*attempt.start.kinds);
+            returned_data::restore_references(task, kinds, &inputs, &mut outcome.outputs);
             if returned_data::returns_data(task)
                 || outcome.outputs.iter().any(|it| returned_data::names_data(it, kinds))
             {
@@ -397,7 +395,6 @@ impl Workspaces {
                     let reason = error_text("cannot upload artifacts", &error);
                     warn!("{reason}; retrying");
                     *lock(&self.stall_reason) = Some(reason);
-                    blobs.iter().for_each(|blob| store.touch(*blob));
                     std::thread::sleep(RESEND_DELAY);
                 }
                 sent => {

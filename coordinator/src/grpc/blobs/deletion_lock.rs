@@ -1,7 +1,7 @@
 //! Mutual exclusion between deleting blobs and starting runs, so that no run starts without its
 //! files.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,13 +9,16 @@ use std::time::{Duration, Instant};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
 use dagmar_runs::{blobs, data_parameters};
 use dagmar_storage::references::BlobUses;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
 
-/// Longer than a client takes between querying for missing blobs and submitting.
+/// Longer than a client takes between querying for missing blobs and submitting, and than a scan
+/// for garbage.
 const RECENT_REMOVAL_WINDOW: Duration = Duration::from_secs(3 * 3600);
 
 #[derive(Default)]
@@ -23,6 +26,8 @@ pub struct DeletionLock {
     /// Counts started runs. The lock is fair: a run waits for at most one batch of deletions.
     started_runs: RwLock<AtomicU64>,
     removed: Mutex<Vec<(Instant, Vec<Digest>)>>,
+    /// When submissions last relied on blobs of a shared store, which cannot renew them.
+    renewed: Mutex<HashMap<Digest, WallTime>>,
 }
 
 /// Held while a run starts. No `rm` deletes a blob meanwhile.
@@ -57,9 +62,8 @@ impl ClusterBlobs {
             .with_help("submit again to upload the files again"))
     }
 
-    /// Returns the blobs that are not stored. The others count as just used, unless the store is
-    /// shared.
-    fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+    /// Returns the blobs that are not stored. The others count as just used.
+    pub(super) fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let blobs_without = |is_stored: &dyn Fn(Digest) -> bool| {
             blobs.iter().copied().filter(|blob| !is_stored(*blob)).collect()
         };
@@ -68,7 +72,14 @@ impl ClusterBlobs {
         }
         let stored: HashSet<Digest> =
             self.sizes(blobs)?.into_iter().map(|(blob, _)| blob).collect();
+        let (now, mut renewed) = (clock::wall(), self.renewed());
+        renewed.retain(|_, at| u128::from(now.since(*at).0) < RECENT_REMOVAL_WINDOW.as_micros());
+        renewed.extend(stored.iter().map(|blob| (*blob, now)));
         Ok(blobs_without(&|blob| stored.contains(&blob)))
+    }
+
+    pub(super) fn renewed(&self) -> MutexGuard<'_, HashMap<Digest, WallTime>> {
+        self.deletion_lock.renewed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks runs from starting, and returns how many have started so far. Call it outside the

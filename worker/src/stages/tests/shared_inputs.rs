@@ -3,9 +3,13 @@
 use std::os::unix::ffi::OsStrExt;
 
 use dagmar_common::data::{BucketObject, DataRef, FileContent, FileLocation};
+use dagmar_common::lease::{OutputSource, OutputValue};
+use dagmar_common::output::OutputKind;
+use dagmar_common::value::Value;
 
 use super::super::catalog_put::{OutputWriter, PutSource};
 use super::super::matches::Match;
+use super::super::returned_data::restore_references;
 use super::*;
 
 /// Stores a directory with this many files.
@@ -53,6 +57,22 @@ fn a_modified_input_fails_all_its_users_and_is_unpacked_again() {
             workspaces.check_input(&fresh).unwrap();
         }
     }
+}
+
+#[test]
+fn the_path_of_an_input_is_recorded_as_its_reference() {
+    let fixture = Fixture::in_place();
+    let reference = directory(&fixture, 2);
+    let input = fixture.stages.workspaces.acquire_input(&reference).unwrap().unwrap();
+    let list = |item: Value| Value::from_json(&serde_json::json!([item.to_json(), "other"]));
+    let mut outputs = [OutputValue {
+        key: OutputKind::Parameter.key("best"),
+        value: list(Value::text(input.path.to_str().unwrap())),
+        source: OutputSource::File,
+    }];
+    let start = crate::testing::start(1, "true");
+    restore_references(&start.task, &start.kinds, &[input], &mut outputs);
+    assert_eq!(outputs[0].value, list(reference.to_value()));
 }
 
 #[test]
