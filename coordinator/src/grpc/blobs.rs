@@ -358,7 +358,7 @@ impl BlobService for ClusterBlobs {
             let missing = self.missing_locally(blobs.clone()).await?;
             shared.store.fetch(&self.store, &missing).await.map_err(status_with_host)?;
         }
-        Ok(Response::new(stream_blocking(extensions, read_chunks(self.store.clone(), blobs))))
+        Ok(Response::new(stream_blocking(extensions, read_chunks(self.clone(), blobs))))
     }
 
     async fn put_checkpoint(
@@ -483,7 +483,7 @@ fn transient_if_disk_full(error: Error, store: &BlobStore) -> Error {
 
 /// Reads blobs in chunks.
 fn read_chunks(
-    store: Arc<BlobStore>,
+    source: ClusterBlobs,
     blobs: Vec<Digest>,
 ) -> impl Iterator<Item = Result<v1::BlobChunk, Error>> {
     let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
@@ -492,12 +492,12 @@ fn read_chunks(
             Some(open) => open,
             None => {
                 let Some(blob) = blobs.next() else { return Ok(None) };
-                (blob, store.read(blob)?)
+                (blob, source.open_file(blob)?)
             }
         };
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
-        read.map_err(|error| Error::storage("read", &store.path(blob), &error))?;
+        read.map_err(|error| Error::storage("read", &source.store.path(blob), &error))?;
         let is_last = (data.len() as u64) < FILE_CHUNK_BYTES;
         open = (!is_last).then_some((blob, file));
         Ok(Some(v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
@@ -547,7 +547,8 @@ mod tests {
         let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         std::fs::write(blobs.store.path(blob), "contenT").unwrap();
-        assert_eq!(blobs.read(blob).unwrap(), b"content");
+        let chunk = read_chunks(blobs, vec![blob]).next().unwrap().unwrap();
+        assert_eq!(chunk.data, b"content");
     }
 
     #[test]
