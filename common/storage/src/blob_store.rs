@@ -534,7 +534,17 @@ impl BlobWriter<'_> {
         fchown(&source, Some(owner), None)
             .and_then(|()| source.set_permissions(mode))
             .map_err(to_error)?;
-        let blob = hash(&source).map_err(to_error)?;
+        let blob = std::thread::scope(|scope| {
+            if !self.store.is_cache() {
+                // The disk works during the hashing. The commit syncs again, and reports errors.
+                drop(
+                    std::thread::Builder::new()
+                        .spawn_scoped(scope, || File::open(&path)?.sync_data()),
+                );
+            }
+            hash(&source)
+        });
+        let blob = blob.map_err(to_error)?;
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
         self.adopted.insert(metadata.ino(), Stamp::of(&metadata));
         self.complete.insert(blob);

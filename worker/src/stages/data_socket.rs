@@ -232,9 +232,11 @@ impl Session<'_> {
     fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {
         let deadline = Instant::now() + RETRY_PERIOD;
         let is_running = || self.workspaces.attempts.get(self.attempt.start.fence).is_some();
+        // Unlike an outage, a refusal is unlikely to end while the step waits.
+        let is_outage = |error: &Error| is_transient(error) && error.code != Code::Forbidden;
         loop {
             match fetch() {
-                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                Err(error) if is_outage(&error) && Instant::now() < deadline => {
                     if !is_running() {
                         return Err(Failure::Data(Error::new(
                             Code::NotFound,

@@ -112,7 +112,8 @@ def _import_modules(
     # Tracking imports `random`, which then reseeds itself in every child.
     uses_random = requested or "random" in recorded
     with reseed.track_generators() if uses_random else contextlib.nullcontext():
-        for name in recorded:
+        # File arguments need `pathlib`, and the first step may have had none.
+        for name in [*recorded, "pathlib"]:
             _try_import(name)
         # Checked here, because the user asked for the side effects of the requested modules.
         hazard = hazards.configured_logging()
