@@ -28,11 +28,9 @@ fn artifacts_in_a_bucket_survive_its_faults() {
 #[test]
 fn small_files_share_requests_and_truncation_is_detected() {
     let bucket = Bucket::start();
-    // Files that are put one by one are not packed.
-    let names: Vec<String> = (0..400).map(|number| format!("p{number:03}")).collect();
-    let project = TestProject::with(&format!(
-        "steps: {{a: {{command: 'seq 1000 1399 | split -d -a 3 -l 1 - p', catalog: {{put: {names:?}}}}}}}",
-    ));
+    let project = TestProject::with(
+        "steps: {a: {command: 'seq 1000 1399 | split -d -a 3 -l 1 - p', catalog: {put: ['p???']}}}",
+    );
     let cluster = Cluster::with_settings(project, bucket.settings());
     wait_until("the coordinator serves", || {
         (cluster.dagmar(&["ls"]).code == Some(0)).then_some(())

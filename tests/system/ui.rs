@@ -240,7 +240,7 @@ steps:
     project.write("fixed", "");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(0));
     browser.wait_for_text("b\n✓ done");
-    browser.wait_for_text("raw.csv from a\n8 bytes");
+    browser.wait_for_text("raw.csv\n8 bytes");
     browser.click("pipeline.yaml");
     browser.wait_for_text("1 run,");
     project.write("go", "100");

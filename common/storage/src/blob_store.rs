@@ -760,7 +760,7 @@ mod tests {
         assert_eq!(writer.staged_paths().len(), 2);
         store.remove(&[written, queried]).unwrap();
         writer.commit_durably().unwrap();
-        assert_eq!([written, queried].map(|blob| store.text(blob).unwrap()), ["one", "two"]);
+        assert_eq!([written, queried].map(|blob| content(&store, blob).unwrap()), ["one", "two"]);
     }
 
     #[test]
