@@ -4,7 +4,6 @@
 //! passed, as an output of the kind [`OutputKind::File`]: that of one file, or that of the tree of
 //! all files that a pattern has matched.
 
-use std::fmt;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
@@ -15,7 +14,6 @@ use crate::ids::{Digest, RunId};
 use crate::lease::{OutputSource, OutputValue};
 use crate::limits::PATH_PATTERN_BYTES_MAX;
 use crate::output::OutputKind;
-use crate::record::display::format_count;
 use crate::step_path::format_step_reference;
 use crate::value::Value;
 
@@ -247,19 +245,6 @@ impl Artifact {
     pub fn overlaps(&self, path: &Path) -> bool {
         let own = Path::new(self.path());
         own.starts_with(path) || path.starts_with(own)
-    }
-}
-
-/// `model.bin`, or `images/ (20,000 files)`.
-impl fmt::Display for Artifact {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Artifact::File(file) => f.write_str(&file.path),
-            Artifact::Tree(ArtifactTree { base, tree, .. }) => {
-                let base = if base.is_empty() { "." } else { base };
-                write!(f, "{base}/ ({})", format_count(tree.files, "file"))
-            }
-        }
     }
 }
 

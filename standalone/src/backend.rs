@@ -7,6 +7,7 @@
 mod retention;
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -45,6 +46,8 @@ pub struct StandaloneBackend {
     /// The runs that this process owns.
     owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
     catalog: Arc<OnceLock<BlobStore>>,
+    /// Held from this process's first upload until its run has started.
+    submission_lock: Arc<Mutex<Option<File>>>,
     /// The bundle of which this is a read-only copy, if any.
     pub(crate) bundle: Option<Arc<str>>,
 }
@@ -64,6 +67,7 @@ impl StandaloneBackend {
             notices,
             owned: Arc::default(),
             catalog: Arc::default(),
+            submission_lock: Arc::default(),
             bundle: None,
         }
     }
@@ -286,6 +290,7 @@ impl RunBackend for StandaloneBackend {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
         }
+        let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
         nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;
         data_parameters::check(&launch.submission, self, &|blobs| {
@@ -349,6 +354,7 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.begin_submission()?;
         upload::into_store(self.catalog()?, on_progress, write)
     }
 }

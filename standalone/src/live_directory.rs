@@ -9,9 +9,11 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_storage::files;
+use dagmar_worker::stages::keep_spare_inputs;
 use serde::Deserialize;
 
 use super::{Project, private_files, sent_marker};
+use crate::project::CATALOG;
 
 /// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
 #[derive(Debug)]
@@ -166,6 +168,9 @@ impl LiveRun {
         // Preserve checkpoints for the next generation.
         if let Some(target) = checkpoint_dir(&self.dir, &self.run) {
             move_dir(&self.dir.join(CHECKPOINTS), &target);
+        }
+        if let Some(state) = self.dir.ancestors().nth(2) {
+            keep_spare_inputs(&self.dir, &state.join(CATALOG));
         }
         // Rename first, so that no other process finds a half-removed run. The process id avoids a
         // collision with leftovers of an earlier removal.

@@ -44,6 +44,7 @@ fn is_searched(names: &[&str]) -> bool {
     match names {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
+        ["spare-inputs"] => false,
         // Files of steps and their virtual environments, which may contain links.
         [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => {
             false

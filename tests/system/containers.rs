@@ -253,3 +253,27 @@ steps:
     }
     assert_eq!(engine.containers(), "");
 }
+
+#[test]
+fn a_container_gets_read_only_inputs_and_returns_a_directory_from_its_scratch_space() {
+    let engine = Engine::start();
+    let project = TestProject::with(
+        r#"
+parameters: {data: {type: dir, default: raw}}
+container: tools:1
+steps:
+  make:
+    command: |
+      ! (echo changed > "$data/a")
+      model=$DAGMAR_SCRATCH/model
+      mkdir "$model" && cat "$data/a" > "$model/weights"
+    returns: [{name: model, type: dir}]
+  use: {needs: [make], command: 'cat "$model/weights"'}
+"#,
+    );
+    std::fs::create_dir(project.path("raw")).expect("it can be created");
+    project.write("raw/a", "original\n");
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.dagmar(&["logs", "r/use"]).out, "original\n");
+}

@@ -104,3 +104,36 @@ fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
     let log = worker.wait().err;
     assert!(log.contains("files through the coordinator instead"), "{log}");
 }
+
+#[test]
+fn the_task_user_passes_directories_and_objects_and_cannot_change_its_inputs() {
+    let cluster = cluster_with_task_user(&[], &[]);
+    assert_succeeds(
+        &cluster,
+        r#"
+steps:
+  make:
+    command: |
+      model=$DAGMAR_SCRATCH/model
+      mkdir -m 700 "$model" && head -c 1000000 /dev/zero > "$model/weights"
+    returns: [{name: model, type: dir}]
+  read:
+    needs: [make]
+    command_type: python
+    command: "lambda model: bytearray((model / 'weights').read_bytes())"
+    returns: [{name: weights, kind: object}]
+  count: {needs: [read], command_type: python, command: 'lambda weights: len(weights)', returns: [n]}
+  check:
+    needs: [count]
+    command: '[ $n = 1000000 ] && ! chmod u+w $model/weights && ! touch $model/new'
+"#,
+    );
+}
+
+#[test]
+fn a_step_cannot_return_what_the_task_user_cannot_read() {
+    let cluster = cluster_with_task_user(&[], &[]);
+    let pipeline = "steps: {a: {command: 'mkdir d; ln -s /etc/shadow d/l; d=d', returns: [{name: d, type: dir}]}}";
+    let result = run(&cluster, pipeline, &[]);
+    assert!(result.code == Some(1) && result.err.contains("outside"), "{result:?}");
+}

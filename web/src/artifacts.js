@@ -50,7 +50,8 @@ export function Artifacts({ runId, step, revision }) {
       return html`<div key=${name}><dt>${name}/</dt><dd>${plural(fileCount, "file")},
         ${" "}${formatSize(size)} ${fileCount > 0 && button("Open", open)}</dd></div>`;
     }
-    const text = sha256 ? `${formatSize(size)}, hash ${sha256.slice(0, 12)}` : "link";
+    const hash = sha256 ? `, hash ${sha256.slice(0, 12)}` : "";
+    const text = sha256 || url ? `${formatSize(size)}${hash}` : "link";
     const download = () => save(runId, step, artifact).then(() => setError(null), setError);
     const action = url ?? (hashOnly ? "not stored" : button("Download", download));
     return html`<div key=${name}><dt>${name}</dt><dd><code>${text}</code> ${action}</dd></div>`;

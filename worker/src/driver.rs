@@ -342,7 +342,7 @@ impl WorkerDriver {
                         continue;
                     }
                     let text = error_text("cannot fetch the input files of this step", &error);
-                    let outcome = spawn_failure_outcome(fence, &text, Errno::NOENT.raw_os_error());
+                    let outcome = spawn_failure_outcome(fence, &text, Errno::NODATA.raw_os_error());
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }
             }

@@ -74,7 +74,11 @@ fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact {
             let (sha256, size) = (pack.blob.to_string(), pack.size);
             artifact.pack = Some(v1::PackLocation { sha256, size, offset: *offset });
         }
-        FileLocation::Bucket(object) => artifact.url.clone_from(&object.url),
+        FileLocation::Bucket(object) => {
+            // Its content has not been read.
+            artifact.sha256.clear();
+            artifact.url.clone_from(&object.url);
+        }
         FileLocation::Blob | FileLocation::Unstored => {}
     }
     artifact
@@ -113,7 +117,11 @@ fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> {
         FileLocation::Blob
     };
     let (size, is_executable) = (artifact.size, artifact.executable);
-    Ok(FileContent { hash: digest(&artifact.sha256)?, size, is_executable, location })
+    let hash = match &location {
+        FileLocation::Bucket(object) => object.identity(size),
+        _ => digest(&artifact.sha256)?,
+    };
+    Ok(FileContent { hash, size, is_executable, location })
 }
 
 /// The content of a file that the catalog holds. For anything else, the error says what to do.

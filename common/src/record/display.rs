@@ -160,6 +160,7 @@ pub fn exit_reason(reason: ExitReason) -> String {
         },
         ExitReason::TimeLimit => "time limit".to_owned(),
         ExitReason::NotStarted(ENOKEY) => "not started: cannot load a secret".to_owned(),
+        ExitReason::NotStarted(ENODATA) => "not started: cannot get its inputs".to_owned(),
         ExitReason::NotStarted(errno) => {
             format!("failed to start: {}", std::io::Error::from_raw_os_error(errno))
         }
@@ -170,6 +171,8 @@ pub fn exit_reason(reason: ExitReason) -> String {
 
 /// The errno of a step that fails because a secret is missing or its provider failed.
 const ENOKEY: i32 = 126;
+/// The errno of a step whose code or input files cannot be provided.
+const ENODATA: i32 = 61;
 
 /// The cause of a failure for programs: `exit=1`, `signal=9`, `reason=TIME_LIMIT`.
 pub fn exit_field(reason: ExitReason) -> String {

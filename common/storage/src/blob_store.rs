@@ -399,7 +399,8 @@ impl BlobSource for BlobStore {
     }
 }
 
-pub(crate) const HELP_RESUBMIT: &str = "submit the run again to upload the project files again";
+pub(crate) const HELP_RESUBMIT: &str =
+    "submit the run again to upload its code and input data again";
 pub(crate) const HELP_RETRY_STEP: &str =
     "dagmar retry RUN --step NAME    to rerun the step that produced the file";
 

@@ -14,7 +14,7 @@ use dagmar_storage::REUPLOAD_AFTER;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
-use crate::{RunBackend, blobs};
+use crate::{RunBackend, RunHistory, blobs};
 
 /// Blobs that are deleted at a time, while submissions wait.
 pub(crate) const BATCH_BLOBS: usize = 128;
@@ -27,7 +27,10 @@ pub(crate) fn collect(
     let grace = request.grace_period.filter(|period| period.seconds >= 0 && period.nanos >= 0);
     let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
     backend.prepare_deletion()?;
-    let (now, runs) = (clock::wall(), backend.all_runs()?);
+    let now = clock::wall();
+    // A submission that has used its blobs before now must be among the runs.
+    backend.block_submissions(&mut |_| Ok(()))?;
+    let runs = backend.all_runs()?;
     if let Some(damage) = backend.unreadable_runs()?.into_iter().next() {
         return Err(Error::new(Code::Damaged, "nothing was removed: a run cannot be read")
             .with_detail(damage)
@@ -102,17 +105,31 @@ pub fn unreferenced(
         if candidates.borrow().is_empty() {
             return Ok(HashSet::new());
         }
-        let current = backend.with_run(&run.run_id, |access| access.run_log(&run.run_id))?;
-        let generation = current.record.generation;
-        blobs::follow_run(&mut references, current)?;
-        for archive in Archive::all_generations(history, &run.run_id)? {
-            if archive.manifest.record.generation != generation {
-                blobs::follow_run(&mut references, archive.run_log()?)?;
-            }
+        let followed = follow_generations(backend, history, &run.run_id, &mut references);
+        // A run that another process has removed in the meantime needs nothing.
+        if followed.is_err() && backend.all_runs()?.iter().any(|it| it.run_id == run.run_id) {
+            followed?;
         }
     }
     backend.follow_roots(removed, &mut references)?;
     Ok(candidates.take())
+}
+
+fn follow_generations(
+    backend: &impl RunBackend,
+    history: &RunHistory,
+    run: &RunId,
+    references: &mut References<'_>,
+) -> Result<(), Error> {
+    let current = backend.with_run(run, |access| access.run_log(run))?;
+    let generation = current.record.generation;
+    blobs::follow_run(references, current)?;
+    for archive in Archive::all_generations(history, run)? {
+        if archive.manifest.record.generation != generation {
+            blobs::follow_run(references, archive.run_log()?)?;
+        }
+    }
+    Ok(())
 }
 
 /// When the oldest run that has not ended was submitted.

@@ -53,7 +53,7 @@ pub trait Retention {
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error>;
 
     /// Calls `work` while no run can be submitted, with the number of submissions so far. Backends
-    /// that cannot block submissions pass 0, and rely on the times at which blobs were used.
+    /// that do not count them pass 0, and rely on the times at which blobs were used.
     fn block_submissions(
         &self,
         work: &mut dyn FnMut(u64) -> Result<(), Error>,

@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
+use std::io;
+use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::Error;
@@ -14,6 +16,7 @@ use dagmar_runs::remove::not_ended_error;
 use dagmar_runs::{Retention, RunBackend, RunFootprint, index};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
+use dagmar_worker::stages::spare_inputs_dir;
 
 use super::{StandaloneBackend, not_found};
 use crate::archiving;
@@ -33,9 +36,31 @@ impl StandaloneBackend {
         Ok(self.catalog.get_or_init(|| store))
     }
 
+    /// Keeps deletions waiting, since no run refers to the blobs of an upload yet.
+    pub(super) fn begin_submission(&self) -> Result<(), Error> {
+        let lock = lock_catalog(self.catalog()?, File::lock_shared)?;
+        *self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner) = Some(lock);
+        Ok(())
+    }
+
+    /// The submission ends when the result is dropped.
+    pub(super) fn take_submission_lock(&self) -> Option<File> {
+        self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// They are copies of files that may just have been deleted.
+    fn remove_spare_inputs(&self) {
+        let _ = std::fs::remove_dir_all(spare_inputs_dir(&self.project.catalog()));
+    }
+
     fn existing_catalog(&self) -> Result<Option<&BlobStore>, Error> {
         self.project.catalog().is_dir().then(|| self.catalog()).transpose()
     }
+}
+
+fn lock_catalog(store: &BlobStore, lock: fn(&File) -> io::Result<()>) -> Result<File, Error> {
+    let locked = File::open(store.root()).and_then(|file| lock(&file).map(|()| file));
+    locked.map_err(|error| Error::storage("lock", store.root(), &error))
 }
 
 impl BlobSource for StandaloneBackend {
@@ -124,6 +149,10 @@ impl Retention for StandaloneBackend {
         &self,
         work: &mut dyn FnMut(u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        // A submission of this process that has not started by now has failed.
+        drop(self.take_submission_lock());
+        let _lock =
+            self.existing_catalog()?.map(|store| lock_catalog(store, File::lock)).transpose()?;
         work(0)
     }
 
@@ -156,12 +185,14 @@ impl Retention for StandaloneBackend {
         _deleted: &[Digest],
     ) -> Result<(), Error> {
         runs.iter().for_each(|run| live_directory::remove_checkpoints(&self.project, run));
+        self.remove_spare_inputs();
         let cache = ResultCache::next_to(&self.project.catalog());
         let removed = cache.remove_runs(|run| runs.contains(run)).map(drop);
         removed.map_err(|error| Error::storage("clean up", &cache.path(""), &error))
     }
 
     fn finish_collection(&self, _deleted: &[Digest]) -> Result<(), Error> {
+        self.remove_spare_inputs();
         Ok(())
     }
 }

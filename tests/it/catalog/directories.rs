@@ -138,3 +138,113 @@ fn a_large_output_in_the_users_directory_is_copied_and_not_linked() {
     let stored = project.read(&format!(".dagmar/catalog/{}", blobs(&project)[0].1));
     assert!(stored == original);
 }
+
+#[test]
+fn a_named_directory_keeps_its_repository_and_refuses_a_broken_link() {
+    check_everywhere(
+        "
+steps:
+  make: {command: 'mkdir -p o/.git; echo main > o/.git/HEAD; echo > o/f', catalog: {put: [o]}}
+  remove: {needs: [make], command: rm -rf o}
+  check: {needs: [remove], command: cat o/.git/HEAD, catalog: {get: [o]}}
+",
+        "main\n",
+    );
+    let pipeline = "steps: {check: {command: 'mkdir o; ln -s ../none o/l', catalog: {put: [o]}}}";
+    for (run, _) in run_everywhere(pipeline) {
+        assert!(run.code == Some(1) && run.err.contains("`o/l` is a link to a file"), "{run:?}");
+    }
+}
+
+/// A project whose parameter `data` is a directory with a large file and two small ones.
+fn project_with_data(steps: &str) -> TestProject {
+    let project =
+        TestProject::with(&format!("parameters: {{data: {{type: dir, default: raw}}}}\n{steps}"));
+    fs::create_dir_all(project.path("raw/old")).expect("it can be created");
+    fs::write(project.path("raw/large"), vec![7; 2 << 20]).expect("it can be written");
+    project.write("raw/small", "first\n");
+    project.write("raw/old/gone", "");
+    project
+}
+
+#[test]
+fn the_next_local_run_updates_only_the_changed_files_of_an_input() {
+    let project = project_with_data(
+        "steps: {a: {command: 'cd $data; stat -c %i.%y large; cksum < large; cat small; ls'}}",
+    );
+    let run = || {
+        let output = project.dagmar(&["run"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        project.dagmar(&["logs", "@latest/a"]).out
+    };
+    let first = run();
+    project.write("raw/small", "second\n");
+    fs::remove_dir_all(project.path("raw/old")).unwrap();
+    let second = run();
+    let after_stamp = |text: &str| text.split_once('\n').unwrap().1.to_owned();
+    let inode = |text: &str| text.split_once('.').unwrap().0.to_owned();
+    assert_eq!(inode(&second), inode(&first));
+    assert_eq!(
+        after_stamp(&second),
+        after_stamp(&first).replace("first", "second").replace("old\n", "")
+    );
+    // A spare that was modified is not used.
+    let spare = &project.list(".dagmar/spare-inputs")[0];
+    let small = format!(".dagmar/spare-inputs/{spare}/raw/small");
+    project.remove(&small);
+    project.write(&small, "forged\n");
+    assert_eq!(after_stamp(&run()), after_stamp(&second));
+    assert_eq!(project.dagmar(&["rm", "@latest"]).code, Some(0));
+    assert!(!project.path(".dagmar/spare-inputs").exists());
+}
+
+#[test]
+fn removing_a_run_does_not_break_a_submission_that_shares_its_data() {
+    let project = project_with_data("steps: {a: {command: 'cat $data/small'}}");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r0"]).code, Some(0));
+    for number in 1..12 {
+        let run = project.start(&["run", "--run-id", &format!("r{number}")]);
+        let removed = project.dagmar(&["rm", &format!("r{}", number - 1)]);
+        let output = run.wait();
+        assert_eq!((output.code, removed.code), (Some(0), Some(0)), "{output:?} {removed:?}");
+    }
+}
+
+#[test]
+fn a_step_that_fails_learns_that_its_input_was_modified() {
+    let project = project_with_data("steps: {a: {command: 'rm -f $data/small; exit 3'}}");
+    let output = project.dagmar(&["run"]);
+    assert!(
+        output.err.contains("exit 3") && output.err.contains("`raw` was modified"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_step_cannot_return_the_directories_of_the_worker_or_a_swapped_scratch_directory() {
+    for command in
+        ["m=$data/../..", "rmdir $DAGMAR_SCRATCH; ln -s /etc $DAGMAR_SCRATCH; m=$DAGMAR_SCRATCH"]
+    {
+        let steps =
+            format!("steps: {{a: {{command: '{command}', returns: [{{name: m, type: dir}}]}}}}");
+        let output = project_with_data(&steps).dagmar(&["run"]);
+        assert!(output.code == Some(1) && output.err.contains("outside"), "{output:?}");
+    }
+}
+
+#[test]
+fn a_batch_of_paths_that_no_variable_can_hold_is_refused() {
+    let project = project_with_data(
+        "
+steps:
+  each:
+    type: map
+    iterate_on: data
+    batch: 2000
+    iterate_as: files
+    branch: {steps: {a: {command: 'echo ${#files}'}}}",
+    );
+    (0..1_500).for_each(|number| project.write(&format!("raw/{number}"), ""));
+    let output = project.dagmar(&["run"]);
+    assert!(output.code == Some(1) && output.err.contains("too long for a"), "{output:?}");
+}

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_common::data::{self, DataRef};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::large_value;
 use dagmar_common::lease::StartTrial;
+use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::template::Template;
 use dagmar_common::value::Value;
@@ -236,8 +237,9 @@ impl Workspaces {
             return Ok(());
         }
         let (attempt, mut values) = (self.attempts.register(start), given(start));
-        for value in values.values_mut() {
+        for (name, value) in &mut values {
             *value = self.resolve_large_values(value)?;
+            self.check_fits_variable(&start.task, name, value)?;
             for reference in data::references_in(value) {
                 self.provide_input(&attempt, &reference)?;
             }
@@ -247,6 +249,26 @@ impl Workspaces {
         }
         self.substitute(&attempt, values);
         Ok(())
+    }
+
+    /// Refuses a script that would take a list of files for an empty variable.
+    fn check_fits_variable(&self, task: &Task, name: &str, value: &Value) -> Result<(), Error> {
+        let Function::Process(TaskCommand::Script { text, .. }) = &task.function else {
+            return Ok(());
+        };
+        let is_name = |c: char| c.is_alphanumeric() || c == '_';
+        let mut after_dollars = text.split('$').skip(1).map(|it| it.trim_start_matches(['{', '#']));
+        let is_expanded = after_dollars
+            .any(|it| it.strip_prefix(name).is_some_and(|it| !it.starts_with(is_name)));
+        let files = if is_expanded { data::references_in(value).count() } else { 0 };
+        if files == 0
+            || self.inputs.with_paths(value).raw_json().len() <= ENVIRONMENT_VALUE_BYTES_MAX
+        {
+            return Ok(());
+        }
+        let message = format!("the {files} paths in `${name}` are too long for a variable");
+        Err(Error::new(Code::BadProject, message)
+            .with_help("reading them from the JSON file $DAGMAR_PARAMETERS, or a smaller `batch`"))
     }
 
     /// Copies a trial's objects to its scratch directory, and lists them with its other inputs.

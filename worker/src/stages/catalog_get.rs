@@ -3,6 +3,7 @@
 use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
+use dagmar_common::record::display::artifact_name;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{self, Tree};
 
@@ -42,7 +43,7 @@ fn not_found(pattern: &str, available: &[Artifact]) -> Error {
             .with_detail("no earlier step has stored any artifacts")
             .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
-    let mut names: Vec<String> = available.iter().map(Artifact::to_string).collect();
+    let mut names: Vec<String> = available.iter().map(artifact_name).collect();
     names.sort();
     names.dedup();
     let more = match names.len().saturating_sub(LISTED_MAX) {

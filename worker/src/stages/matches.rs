@@ -27,7 +27,7 @@ pub struct Matches<'a> {
     pattern: &'a PathPattern,
     /// Canonical.
     root: PathBuf,
-    /// Whether a link that leaves `root` is an error instead of being skipped.
+    /// Whether a link that cannot be stored is an error instead of being skipped.
     is_strict: bool,
     state: State,
 }
@@ -80,7 +80,10 @@ impl<'a> Matches<'a> {
             return Err(Unsupported::Special.error(base));
         }
         let mut walk = Walk::new(&start);
-        (walk.excluded, walk.max_depth) = (&EXCLUDED, pattern.max_depth());
+        // A directory that is named may be a repository, but that of the project is never meant.
+        let is_named = pattern.is_whole_directory() && start != root;
+        walk.excluded = if is_named { &[".dagmar"] } else { &EXCLUDED };
+        walk.max_depth = pattern.max_depth();
         walk.may_follow = Box::new(may_follow);
         Ok(State::Directory(Box::new(walk)))
     }
@@ -115,6 +118,11 @@ impl<'a> Matches<'a> {
             let found = match found {
                 Found::Unsupported(Unsupported::Escaping) if self.is_strict => {
                     return Err(escapes_directory(&path));
+                }
+                Found::Unsupported(reason @ (Unsupported::Dangling | Unsupported::Cyclic))
+                    if self.is_strict && self.pattern.is_whole_directory() =>
+                {
+                    return Err(reason.error(&path));
                 }
                 Found::Unsupported(_) => continue,
                 Found::Link(_) if !self.pattern.is_whole_directory() && is_inner_file() => {

@@ -20,6 +20,7 @@ mod project_copy;
 mod result_cache;
 mod returned_data;
 mod shared_inputs;
+mod spare_inputs;
 mod unstored_files;
 mod workspaces;
 
@@ -49,6 +50,7 @@ use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 pub use returned_data::{names_data, returns_data};
+pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
 pub use workspaces::{error_text, is_staging_failure, is_transient, single_line};
 

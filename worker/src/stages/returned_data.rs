@@ -189,7 +189,8 @@ impl Returner<'_> {
         let is_root = given == self.scratch || given == self.step.directory;
         let name = path.file_name().filter(|_| !is_root).map_or(Path::new(parameter), Path::new);
         let name = mask_path(self.step.masks, name);
-        let is_in_scratch = self.scratch.canonicalize().is_ok_and(|it| location.starts_with(it));
+        let is_in_scratch = !self.scratch.is_symlink()
+            && self.scratch.canonicalize().is_ok_and(|it| location.starts_with(it));
         let disposable = if is_in_scratch { Some(self.scratch) } else { self.step.disposable };
         let step = PutSource { disposable, ..self.step };
         if !is_dir {
@@ -211,7 +212,12 @@ impl Returner<'_> {
         let location = run_as::impersonate(|| path.canonicalize()).map_err(|error| {
             invalid_path(parameter, path, "cannot be read").with_detail(error.to_string())
         })?;
-        if self.allowed.iter().any(|root| location.starts_with(root)) {
+        // A project's directory also holds the inputs and scratch directories of other steps.
+        let is_below =
+            |root: &PathBuf| location.strip_prefix(root).is_ok_and(|it| !it.starts_with(".dagmar"));
+        let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));
+        if self.allowed.iter().any(|root| is_below(root) || is_object && location.starts_with(root))
+        {
             return Ok(location);
         }
         Err(invalid_path(parameter, path, "is outside the step's directories")

@@ -27,9 +27,11 @@ use dagmar_storage::{BlobSource, files, hash, regular_file};
 use dagmar_supervisor::sync::lock;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
+use serde_json::{Value as Json, json};
 use tracing::warn;
 use walkdir::WalkDir;
 
+use super::spare_inputs;
 use super::workspaces::Workspaces;
 use crate::remove_dir::remove_all;
 
@@ -48,7 +50,7 @@ const WATCHED_FILES_MIN: u64 = 256;
 const SCAN_INTERVAL_FACTOR: u32 = 20;
 const NAME_BYTES_MAX: usize = 255;
 /// The extension of the file beside an input that records its last check.
-const VERIFIED_EXTENSION: &str = "verified";
+pub(super) const VERIFIED_EXTENSION: &str = "verified";
 
 /// A reading of the file system's clock: seconds and nanoseconds.
 type FileTime = (i64, i64);
@@ -162,7 +164,9 @@ impl SharedInputs {
                 trash.push(directory);
             } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
                 let state = State {
-                    verified_at: Some(read_verified_at(&directory).unwrap_or_default()),
+                    verified_at: Some(
+                        CheckRecord::read(&directory).map_or((0, 0), |it| it.verified_at),
+                    ),
                     is_inherited: true,
                     last_used: entry.metadata().and_then(|it| it.modified()).ok(),
                     ..State::default()
@@ -382,15 +386,10 @@ impl Workspaces {
         input: &Input,
         staging: &Path,
     ) -> Result<FileTime, Error> {
-        let name = text_name(reference.name().unwrap_or(Path::new("")));
-        let (tree, into) = match reference {
-            DataRef::File { content, .. } => {
-                (Tree::new(vec![Entry::file(name, content.clone())])?, staging.to_owned())
-            }
-            DataRef::Dir { tree, .. } => (Tree::load(self, tree)?, staging.join(name)),
-            DataRef::Object { .. } => (Tree::default(), staging.to_owned()),
-        };
+        let (tree, into) = self.layout(reference, staging)?;
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
+        let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
+        let tree = if is_small { tree } else { self.start_from_spare(reference, tree, staging)? };
         let tree = self.link_large_files(tree, &into)?;
         Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
         for (path, content) in tree.files() {
@@ -398,16 +397,49 @@ impl Workspaces {
             fs::set_permissions(&path, Permissions::from_mode(mode))
                 .map_err(|error| Error::storage("write", &path, &error))?;
         }
-        let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
         let verified_at = if is_small { self.inputs.now() } else { self.inputs.next_tick() }?;
         fs::rename(staging, &input.directory)
             .map_err(|error| Error::storage("write", &input.directory, &error))?;
         if !is_small {
-            let text = format!("{} {} {}", verified_at.0, verified_at.1, boot_id());
             // Without the record, the next daemon hashes all files.
-            let _ = fs::write(input.directory.with_extension(VERIFIED_EXTENSION), text);
+            let _ =
+                CheckRecord { reference: reference.clone(), verified_at }.write(&input.directory);
         }
         Ok(verified_at)
+    }
+
+    /// The entries of an input, and the directory in `staging` to which their paths are relative.
+    fn layout(&self, reference: &DataRef, staging: &Path) -> Result<(Tree, PathBuf), Error> {
+        let name = text_name(reference.name().unwrap_or(Path::new("")));
+        Ok(match reference {
+            DataRef::File { content, .. } => {
+                (Tree::new(vec![Entry::file(name, content.clone())])?, staging.to_owned())
+            }
+            DataRef::Dir { tree, .. } => (Tree::load(self, tree)?, staging.join(name)),
+            DataRef::Object { .. } => (Tree::default(), staging.to_owned()),
+        })
+    }
+
+    /// Starts `staging` from an intact spare, if there is one. Returns what remains to be written.
+    fn start_from_spare(
+        &self,
+        reference: &DataRef,
+        tree: Tree,
+        staging: &Path,
+    ) -> Result<Tree, Error> {
+        let Some(spare) = spare_inputs::take(&self.blobs, reference, staging) else {
+            return Ok(tree);
+        };
+        let path = staging.join(text_name(reference.name().unwrap_or(Path::new(""))));
+        let is_intact = self.has_content(&spare.reference, &path, spare.verified_at) == Ok(true);
+        let Some(Ok((old, into))) = is_intact.then(|| self.layout(&spare.reference, staging))
+        else {
+            return remove_all(staging)
+                .map(|()| tree)
+                .map_err(|it| Error::storage("remove", staging, &it));
+        };
+        let remaining = spare_inputs::remove_differences(&into, &old, tree);
+        Tree::new(remaining.map_err(|error| Error::storage("update", &into, &error))?)
     }
 
     /// Hard-links large blobs, unless a step could destroy the only copy by accident. Returns the
@@ -516,12 +548,26 @@ fn text_name(name: &Path) -> PathBuf {
     name.iter().map(escape).collect()
 }
 
-/// Inputs are not synced, so a check holds only until the host restarts.
-fn read_verified_at(directory: &Path) -> Option<FileTime> {
-    let text = fs::read_to_string(directory.with_extension(VERIFIED_EXTENSION)).ok()?;
-    let mut words = text.splitn(3, ' ');
-    let time = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    (words.next()? == boot_id()).then_some(time)
+/// What an input held at a time. It is stored beside a large input, for later workers.
+pub(super) struct CheckRecord {
+    pub reference: DataRef,
+    verified_at: FileTime,
+}
+
+impl CheckRecord {
+    /// Inputs are not synced, so the time holds only until the host restarts.
+    pub fn read(directory: &Path) -> Option<CheckRecord> {
+        let text = fs::read(directory.with_extension(VERIFIED_EXTENSION)).ok()?;
+        let (reference, time, boot): (Json, FileTime, String) =
+            serde_json::from_slice(&text).ok()?;
+        let verified_at = if boot == boot_id() { time } else { (0, 0) };
+        Some(CheckRecord { reference: DataRef::from_json(&reference)?, verified_at })
+    }
+
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        let record = json!([self.reference.to_value().to_json(), self.verified_at, boot_id()]);
+        fs::write(directory.with_extension(VERIFIED_EXTENSION), record.to_string())
+    }
 }
 
 fn boot_id() -> String {

@@ -316,14 +316,22 @@ impl Workspaces {
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         let attempt = self.attempts.get(outcome.fence);
         let inputs = attempt.as_ref().map(|attempt| attempt.inputs()).unwrap_or_default();
-        if has_succeeded {
-            inputs.iter().try_for_each(|input| self.check_input(input))?;
+        match inputs.iter().try_for_each(|input| self.check_input(input)) {
+            Err(error) if has_succeeded => return Err(error),
+            // This may be why the step failed, also if another step was at fault.
+            Err(error) => {
+                let text = single_line(&error);
+                let text = ended.masks.as_ref().map_or(text.clone(), |masks| masks.mask_str(&text));
+                outcome.last_lines =
+                    format!("{}\n{text}", outcome.last_lines.trim_end()).trim_start().into();
+            }
+            Ok(()) => {}
         }
         let scratch = self.attempts.scratch_dir(outcome.fence);
         // The step may have left a link there, to a directory that its container does not show.
         let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
-        let preserved =
-            preserved.filter(|it| scratch.canonicalize().is_ok_and(|own| it.starts_with(own)));
+        let own_scratch = scratch.canonicalize().ok().filter(|_| !scratch.is_symlink());
+        let preserved = preserved.filter(|it| own_scratch.iter().any(|own| it.starts_with(own)));
         let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
         let step = PutSource {
@@ -344,12 +352,13 @@ impl Workspaces {
                 || outcome.outputs.iter().any(|it| returned_data::names_data(it, kinds))
             {
                 let own = match &ended.workspace {
-                    Some(workspace) => vec![workspace.path(), &*scratch],
-                    None if self.remote.is_some() => vec![&*ended.directory, &*scratch],
-                    None => vec![&*self.root, &*ended.directory, &*scratch],
+                    Some(workspace) => vec![workspace.path()],
+                    None if self.remote.is_some() => vec![&*ended.directory],
+                    None => vec![&*self.root, &*ended.directory],
                 };
                 let own = own.into_iter().flat_map(Path::canonicalize);
-                let allowed: Vec<_> = own.chain(input_paths.iter().cloned()).collect();
+                let allowed: Vec<_> =
+                    own.chain(own_scratch.clone()).chain(input_paths.iter().cloned()).collect();
                 Returner {
                     task,
                     kinds,

@@ -248,6 +248,11 @@ codes! {
     /// unless an upstream step writes it, or the run is given it.
     UndeclaredReference = "E0219",
     fix: "Correct the name, or declare it under `parameters` or `returns`.";
+
+    /// A value in `with` contains something like `$name`, but is passed unchanged. Only a whole value
+    /// can refer to a parameter.
+    LiteralReference = "E0220",
+    fix: "Pass the parameter as a value of its own, and combine the values in the step.";
 }
 
 impl DiagnosticCode {

@@ -9,7 +9,7 @@ use dagmar_common::value::Value;
 use super::field_reader::Fields;
 use super::parameter::check_parameter_name;
 use super::{ModeSpec, StepKind};
-use crate::diagnostic::Report;
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::{SourceSpan, Spanned};
 use crate::yaml::{View, Yaml, to_value};
 
@@ -26,6 +26,7 @@ pub(super) fn read(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Vec<S
         if !check_parameter_name(name, report) {
             continue;
         }
+        warn_about_literals(value, true, report);
         let Some(value) = to_value(value, report) else { continue };
         let (name, text) = (name.value.to_owned(), value.as_text().unwrap_or_default());
         arguments.push(match (source_in(&text), text.strip_prefix("$$")) {
@@ -38,6 +39,31 @@ pub(super) fn read(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Vec<S
     }
     arguments.sort_by(|a, b| a.name().cmp(b.name()));
     Some(arguments)
+}
+
+/// Warns about text that its author probably expects to be substituted.
+fn warn_about_literals(yaml: Yaml<'_>, is_whole_value: bool, report: &mut Report<'_>) {
+    match yaml.view() {
+        View::Scalar(scalar) => {
+            let text = scalar.text;
+            let starts_with_name =
+                text.strip_prefix('$').is_some_and(|it| it.starts_with(char::is_alphabetic));
+            let is_handled =
+                is_whole_value && (source_in(text).is_some() || text.starts_with("$$"));
+            if !is_handled && (starts_with_name || Template(text).placeholders().next().is_some()) {
+                report
+                    .warning(
+                        DiagnosticCode::LiteralReference,
+                        scalar.span,
+                        "this text is passed unchanged".to_owned(),
+                    )
+                    .help("in `with`, only a whole value such as `$name` refers to a parameter");
+            }
+        }
+        View::List(list) => list.iter().for_each(|it| warn_about_literals(it, false, report)),
+        View::Map(map) => map.iter().for_each(|(_, it)| warn_about_literals(it, false, report)),
+        View::Invalid => {}
+    }
 }
 
 /// The name in `$name` or `${name}`, if that is the whole text.

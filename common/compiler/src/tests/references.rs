@@ -77,3 +77,15 @@ fn a_name_that_may_be_undeclared_is_a_warning() {
         assert!(matches!(&*found, [only] if only.contains("E0219 `y` is not")), "{found:?}");
     }
 }
+
+#[test]
+fn text_in_with_that_only_resembles_a_reference_is_reported() {
+    for (value, count) in
+        [("$o.a", 1), ("'a-${o}'", 1), ("[{m: $o}]", 1), ("$o", 0), ("$$o", 0), ("$5", 0)]
+    {
+        let text =
+            format!("parameters: {{o: 1}}\nsteps: {{b: {{command: b, with: {{x: {value}}}}}}}");
+        let found = messages(&text);
+        assert!(found.len() == count && found.iter().all(|it| it.contains("E0220")), "{found:?}");
+    }
+}

@@ -341,7 +341,7 @@ impl InputReferences {
             walked.extend(self.words.iter().cloned());
             for pattern in &self.read_patterns {
                 walk(root, &resolve(working_dir, pattern.base()), &mut |name| {
-                    if pattern.matches(&relative_to(working_dir, name)) {
+                    if pattern.matches(relative_to(working_dir, name)) {
                         find(name)
                     }
                 })?;

@@ -49,6 +49,10 @@ impl LocalInput {
     pub fn list(project: &ProjectDir, parameter: &Parameter, given: &str) -> Result<Self, Error> {
         let (location, given) = (project.root().join(given), sanitize(given));
         let path = location.canonicalize().map_err(|error| match error.kind() {
+            ErrorKind::NotFound if given.contains("://") => {
+                Error::new(Code::Usage, format!("unsupported URL `{given}`"))
+                    .with_help("use a path, or a URL that starts with s3://, gs:// or az://")
+            }
             ErrorKind::NotFound => Error::new(Code::NotFound, format!("`{given}` does not exist"))
                 .with_detail(format!("relative paths start at {}", display_path(project.root())))
                 .with_help(format!("-p {}=PATH", sanitize(&parameter.name))),

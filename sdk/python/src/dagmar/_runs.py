@@ -120,7 +120,7 @@ class Run:
         hashes = {
             _decode_name(row.get("path_bytes", row["path"])): row["sha256"]
             for row in listing
-            if row["type"] == "file"
+            if row["type"] == "file" and "sha256" in row
         }
         return _Artifacts(self, hashes)
 

@@ -1,0 +1,79 @@
+//! Spare inputs: the large shared inputs of the last local run, which the next one takes over.
+//!
+//! Each local run has a worker of its own, which would otherwise unpack a data set again after a
+//! change to one file. Spares only save work, so errors in handling them are ignored.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::data::DataRef;
+use dagmar_storage::tree::{Entry, EntryKind, Tree};
+
+use super::shared_inputs::{CheckRecord, VERIFIED_EXTENSION};
+use crate::remove_dir::remove_all;
+
+/// The directory of the spares that belong to a blob store.
+pub fn spare_inputs_dir(store: &Path) -> PathBuf {
+    store.with_file_name("spare-inputs")
+}
+
+/// Replaces the spares by the large inputs of a run, if it has any. Call it before the run's
+/// directory is removed.
+pub fn keep_spare_inputs(run_dir: &Path, store: &Path) {
+    let (records, spares) = (records_in(&run_dir.join("inputs")), spare_inputs_dir(store));
+    if records.is_empty() {
+        return;
+    }
+    let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
+    let _ = fs::create_dir(&spares);
+    for path in records.into_iter().flat_map(|record| [record.with_extension(""), record]) {
+        let _ = fs::rename(&path, spares.join(path.file_name().unwrap_or_default()));
+    }
+}
+
+/// Moves a spare with the kind and the name of `wanted` to `staging`, and returns what it held when
+/// it was last checked. The rename decides between concurrent runs.
+pub(super) fn take(store: &Path, wanted: &DataRef, staging: &Path) -> Option<CheckRecord> {
+    let is_dir = |reference: &DataRef| matches!(reference, DataRef::Dir { .. });
+    records_in(&spare_inputs_dir(store)).into_iter().find_map(|path| {
+        let directory = path.with_extension("");
+        let record = CheckRecord::read(&directory)?;
+        let spare = &record.reference;
+        if spare.name() != wanted.name() || is_dir(spare) != is_dir(wanted) {
+            return None;
+        }
+        fs::create_dir_all(staging.parent()?).and_then(|()| fs::rename(directory, staging)).ok()?;
+        let _ = fs::remove_file(path);
+        Some(record)
+    })
+}
+
+/// Removes from a directory that holds `old` whatever `new` does not have. Returns the entries that
+/// remain to be written.
+pub(super) fn remove_differences(
+    directory: &Path,
+    old: &Tree,
+    new: Tree,
+) -> std::io::Result<Vec<Entry>> {
+    let contains = |tree: &Tree, entry: &Entry| match (tree.get(&entry.path), &entry.kind) {
+        (Some(Entry { kind: EntryKind::File(found), .. }), EntryKind::File(file)) => {
+            (found.hash, found.size, found.is_executable)
+                == (file.hash, file.size, file.is_executable)
+        }
+        (found, kind) => found.is_some_and(|found| found.kind == *kind),
+    };
+    for Entry { path, .. } in old.entries().iter().filter(|entry| !contains(&new, entry)) {
+        remove_all(&directory.join(path))?;
+        let parents = path.ancestors().skip(1).filter(|parent| *parent != Path::new(""));
+        // This stops at the first directory that is not empty.
+        let _ = parents.map(|parent| directory.join(parent)).try_for_each(fs::remove_dir);
+    }
+    let mut entries = new.into_entries();
+    entries.retain(|entry| !contains(old, entry));
+    Ok(entries)
+}
+
+fn records_in(inputs: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(inputs).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == VERIFIED_EXTENSION)).collect()
+}
