@@ -108,6 +108,9 @@ fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
 #[test]
 fn the_task_user_passes_directories_and_objects_and_cannot_change_its_inputs() {
     let cluster = cluster_with_task_user(&[], &[]);
+    let steps = "def read(model): return bytearray((model / 'weights').read_bytes())\n\
+                 def count(weights): return len(weights)\n";
+    cluster.project.write("steps.py", steps);
     assert_succeeds(
         &cluster,
         r#"
@@ -120,9 +123,9 @@ steps:
   read:
     needs: [make]
     command_type: python
-    command: "lambda model: bytearray((model / 'weights').read_bytes())"
+    command: steps.read
     returns: [{name: weights, kind: object}]
-  count: {needs: [read], command_type: python, command: 'lambda weights: len(weights)', returns: [n]}
+  count: {needs: [read], command_type: python, command: steps.count, returns: [n]}
   check:
     needs: [count]
     command: '[ $n = 1000000 ] && ! chmod u+w $model/weights && ! touch $model/new'
