@@ -27,6 +27,9 @@ const HASHED_BYTES_MAX: u64 = 4 << 20;
 const LINK_DEPTH_MAX: usize = 4;
 /// The limit on files added through links. Further ones are known only by their real paths.
 const LINKED_FILES_MAX: usize = 400_000;
+/// The limit on files that are also artifacts. The catalog has the hashes of the others, and a
+/// retry compares those with the working tree.
+const ARTIFACT_FILES_MAX: usize = 1_000;
 /// Marks the key of an environment input, as opposed to a file.
 pub(crate) const ENVIRONMENT_KEY_PREFIX: char = '/';
 /// The kinds of environment input. Each prefix is followed by a name.
@@ -119,7 +122,9 @@ impl InputFingerprints {
     ) -> Self {
         let mut fingerprints = InputFingerprints::default();
         let mut by_directory: BTreeMap<&str, InputReferences> = BTreeMap::new();
+        let (mut written, mut artifact_files) = (Vec::new(), 0);
         for task in tasks {
+            written.extend((!task.catalog.put.is_empty()).then(|| WrittenFiles::of_task(task)));
             let working_dir = task.environment.working_dir.as_deref().unwrap_or_default();
             by_directory
                 .entry(working_dir)
@@ -129,6 +134,12 @@ impl InputFingerprints {
         for (working_dir, mut references) in by_directory {
             let mut add = |path: &Path, name: &str| {
                 if !name.contains(char::is_control) && !fingerprints.0.contains_key(name) {
+                    if written.iter().any(|files| files.is_artifact(name)) {
+                        artifact_files += 1;
+                        if artifact_files > ARTIFACT_FILES_MAX {
+                            return Ok(());
+                        }
+                    }
                     let cached = cached.0.get(name).and_then(Option::as_ref);
                     let fingerprint = FileFingerprint::of(path, &fs::metadata(path)?, cached);
                     // A file outside of the project may belong to another user.
@@ -313,6 +324,18 @@ mod tests {
     fn differing(old: &InputFingerprints, new: &InputFingerprints, task: &Task) -> Vec<String> {
         InputComparison::new([old, new], &InputContext::default(), &|_, _| None)
             .changed_inputs(task, &|_| false)
+    }
+
+    #[test]
+    fn only_the_first_files_of_a_large_artifact_are_fingerprinted() {
+        let dir = TempDir::new().unwrap();
+        fs::create_dir(dir.path().join("data")).unwrap();
+        let total = ARTIFACT_FILES_MAX + 10;
+        (0..total).for_each(|n| fs::write(dir.path().join(format!("data/{n}")), "").unwrap());
+        let reader = script("cat data/*");
+        assert_eq!(read(dir.path(), &reader).0.len(), total);
+        let catalog = Catalog { put: vec!["data".to_owned()], ..Catalog::default() };
+        assert_eq!(read(dir.path(), &Task { catalog, ..reader }).0.len(), ARTIFACT_FILES_MAX);
     }
 
     #[test]
