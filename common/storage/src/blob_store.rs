@@ -532,9 +532,11 @@ impl BlobWriter<'_> {
         // The step may have run as another user, with any permissions.
         let owner = rustix::process::geteuid().as_raw();
         let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
-        fchown(&source, Some(owner), None)
-            .and_then(|()| source.set_permissions(mode))
-            .map_err(to_error)?;
+        // A coordinator's sandbox forbids the call, even if it changes nothing.
+        if metadata.uid() != owner {
+            fchown(&source, Some(owner), None).map_err(to_error)?;
+        }
+        source.set_permissions(mode).map_err(to_error)?;
         let blob = std::thread::scope(|scope| {
             if !self.store.is_cache() {
                 // The disk works during the hashing. The commit syncs again, and reports errors.
