@@ -546,7 +546,7 @@ mod tests {
     fn a_corrupt_copy_of_a_shared_blob_is_fetched_again() {
         let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
-        std::fs::write(blobs.store.path(blob), "contenT").unwrap();
+        std::fs::write(blobs.store.path(blob), "changed").unwrap();
         let chunk = read_chunks(blobs, vec![blob]).next().unwrap().unwrap();
         assert_eq!(chunk.data, b"content");
     }
