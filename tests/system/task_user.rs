@@ -114,6 +114,8 @@ fn the_task_user_passes_directories_and_objects_and_cannot_change_its_inputs() {
     assert_succeeds(
         &cluster,
         r#"
+# The task user may be unable to read the Python in root's PATH.
+python: /usr/bin/python3
 steps:
   make:
     command: |
