@@ -233,7 +233,7 @@ impl Artifact {
         }
     }
 
-    /// Whether the pattern can match one of its files. Only its listing can tell for a tree.
+    /// Whether the pattern can match one of its files. For a tree, only its listing is exact.
     pub fn may_match(&self, pattern: &PathPattern) -> bool {
         match self {
             Artifact::File(file) => pattern.matches(&*file.path),

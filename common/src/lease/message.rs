@@ -213,7 +213,7 @@ pub struct StartTrial {
     pub scope: Scope,
     /// The declared types of parameters, which decide how outputs are read.
     pub kinds: Arc<ParameterKinds>,
-    /// The manifest of the run's code snapshot. None: the trial runs in place.
+    /// The root of the run's code snapshot. None: the trial runs in place.
     pub code_snapshot: Option<Digest>,
     /// For steps that handle a failure or run at the end.
     pub preceding_steps: Option<Arc<PrecedingResults>>,

@@ -235,7 +235,7 @@ impl BlobUses {
     }
 
     /// The selected packs whose files a store has as blobs of their own, each with those files.
-    /// They arrive together, so the first one tells, and a million files need no million queries.
+    /// They are imported together, so one query for each pack is enough.
     fn unpacked(
         &self,
         is_selected: impl Fn(Digest) -> bool,

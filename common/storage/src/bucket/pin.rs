@@ -121,7 +121,7 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
     })
 }
 
-/// Only a request can tell the marker of an empty directory from an empty file.
+/// Only a request can distinguish the marker of an empty directory from an empty file.
 async fn find_empty_directories(
     store: &dyn ObjectStore,
     url: &ObjectUrl,

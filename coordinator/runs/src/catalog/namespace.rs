@@ -197,7 +197,7 @@ impl StepPlace {
     }
 }
 
-/// Only its text can tell for a large value.
+/// A large value counts, because only its text would show it.
 pub(super) fn may_hold_data(key: &str, value: &Value) -> bool {
     OutputKind::Parameter.matches(key)
         && (data::references_in(value).next().is_some()

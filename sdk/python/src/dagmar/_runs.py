@@ -235,7 +235,7 @@ class _Artifacts(Mapping[str, Path]):
         path = _catalog_dir() / self._hashes[name]
         if path.exists():
             return path
-        # By name, because a hash does not tell which pack has a small file.
+        # By name, because a hash does not show which pack has a small file.
         argument = f"{self._run.id}:{name}"
         return Path(json.loads(self._run._query("catalog", "path", argument, "-o", "json"))[0])
 
