@@ -262,8 +262,9 @@ pub fn normalize_word(word: &str) -> String {
             && ["ms", "s", "m", "h", "d"].contains(&&trimmed[number.len()..])
             && number.bytes().all(|it| it.is_ascii_digit() || b".hm".contains(&it));
         return match () {
-            () if is_duration && !number.is_empty() => "TIME".to_owned(),
+            // A random id such as `7866464d` would also pass for a number of days.
             () if is_hex(word) => "HASH".to_owned(),
+            () if is_duration && !number.is_empty() => "TIME".to_owned(),
             () => word.to_owned(),
         };
     };
