@@ -49,6 +49,12 @@ pub enum EnvelopeKind {
     Sources = 16,
     /// A node of a directory tree in the catalog.
     TreeNode = 17,
+    /// What a step was given, read and wrote.
+    Trace = 18,
+    /// The inputs that several traces have in common.
+    SharedInputs = 19,
+    /// The accesses that a tracer reports to its worker.
+    TracerReport = 20,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

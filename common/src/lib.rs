@@ -1,6 +1,7 @@
 //! Shared types: ids, time, values, limits, graphs, lease messages, run records.
 
 pub mod artifact;
+pub mod cache_status;
 pub mod code_identity;
 pub mod context;
 pub mod data;
@@ -8,6 +9,7 @@ pub mod encoding;
 pub mod envelope;
 pub mod error;
 pub mod graph;
+pub mod host_environment;
 pub mod ids;
 pub mod json_list;
 pub mod large_value;

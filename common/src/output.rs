@@ -22,6 +22,8 @@ pub enum OutputKind {
     UnstoredFiles,
     /// Where a cached result came from, or why the step ran. It has no name.
     CacheStatus,
+    /// The hash of the blob with the step's trace. It has no name.
+    Trace,
 }
 
 /// What identifies an output within its step.
@@ -32,7 +34,7 @@ pub struct OutputId<'a> {
 }
 
 impl OutputKind {
-    pub const ALL: [OutputKind; 7] = [
+    pub const ALL: [OutputKind; 8] = [
         OutputKind::Parameter,
         OutputKind::File,
         OutputKind::Metric,
@@ -40,6 +42,7 @@ impl OutputKind {
         OutputKind::FileRequest,
         OutputKind::UnstoredFiles,
         OutputKind::CacheStatus,
+        OutputKind::Trace,
     ];
 
     /// These are stored. Each has a space, which valid names of parameters do not, and none is the
@@ -53,7 +56,8 @@ impl OutputKind {
             OutputKind::CodeIdentity => "code ",
             OutputKind::FileRequest => "put ",
             OutputKind::UnstoredFiles => "left behind",
-            OutputKind::CacheStatus => "taken result",
+            OutputKind::CacheStatus => "cache status",
+            OutputKind::Trace => "step trace",
         }
     }
 
@@ -93,7 +97,13 @@ impl OutputKind {
 
     /// Whether the record of a failed step keeps such outputs.
     pub fn survives_failure(self) -> bool {
-        matches!(self, OutputKind::File | OutputKind::CodeIdentity | OutputKind::UnstoredFiles)
+        matches!(
+            self,
+            OutputKind::File
+                | OutputKind::CodeIdentity
+                | OutputKind::UnstoredFiles
+                | OutputKind::Trace
+        )
     }
 }
 

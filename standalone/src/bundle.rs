@@ -89,7 +89,7 @@ fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, 
 fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> Result<(), Error> {
     let StandaloneBackend { project, notices, .. } = directory;
     let context = &archive.manifest.record.context;
-    let is_imported = context.exported_snapshot.is_some()
+    let is_imported = context.in_place_snapshot.is_some()
         && !pipeline_files::is_project_of(project.root(), context);
     if context.code_snapshot.is_some() || is_imported {
         return Ok(());
@@ -108,7 +108,7 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
             return Ok(());
         }
     };
-    archive.manifest.record.context.exported_snapshot = Some(snapshot);
+    archive.manifest.record.context.in_place_snapshot = Some(snapshot);
     let changes =
         InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
     for change in changes.iter().take(LISTED_MAX) {
@@ -337,7 +337,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         }
         check_same_run(run, &from, &to)?;
         // The first bundle may have been exported without a code snapshot.
-        if record.context.exported_snapshot.is_some() {
+        if record.context.in_place_snapshot.is_some() {
             fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(to_error)?;
         }
     }
@@ -353,7 +353,7 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
     let manifest = |archive: &Path| -> Result<Option<ArchiveManifest>, Error> {
         let bytes = files::read_if_exists(&archive.join(MANIFEST))?.unwrap_or_default();
         let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(None) };
-        manifest.record.context.exported_snapshot = None;
+        manifest.record.context.in_place_snapshot = None;
         Ok(Some(manifest))
     };
     if manifest(imported)? == manifest(existing)? {

@@ -30,7 +30,7 @@ pub(crate) fn cache_hits(
         let mut view = std::mem::take(&mut incoming[node.0 as usize].1);
         let outputs = match root.kind(node) {
             NodeKind::Stub => Vec::new(),
-            NodeKind::Task(task) if graph.task(task).cache => {
+            NodeKind::Task(task) if graph.task(task).cache.is_some() => {
                 let scope = Scope { overlay: view.clone(), base: base.clone() };
                 let task = Arc::new(graph.task(task).clone());
                 let Ok(bound) = task.bind(&|name| scope.get(name).cloned()) else { continue };

@@ -11,6 +11,7 @@ pub fn dispatch() -> Option<ExitCode> {
     let first = arguments.next()?;
     match first.to_str()? {
         dagmar_supervisor::ARGUMENT => Some(dagmar_supervisor::main()),
+        dagmar_tracer::ARGUMENT => Some(dagmar_tracer::main(arguments)),
         container::ARGUMENT => Some(container::main(arguments)),
         executor::plugin::ARGUMENT => Some(executor::plugin::main(arguments)),
         virtual_environment::ARGUMENT => Some(virtual_environment::main(arguments)),

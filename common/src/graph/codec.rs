@@ -227,10 +227,14 @@ fn task_to_wire(task: &Task) -> wire::Task {
         requires: task.placement.requires.iter().cloned().map(variable_to_wire).collect(),
         priority: task.placement.priority,
         secrets: secrets::to_wire(&task.secrets),
-        cache: task.cache,
+        cache: task.cache.as_ref().map(|cache| wire::CachePolicy {
+            ignore_env: cache.ignored_variables.clone(),
+            ignore_network: cache.ignores_network,
+            ttl_micros: cache.ttl.map(|ttl| ttl.0),
+        }),
         varies: task.varies.clone(),
         keep: task.keep.clone(),
-        reads: task.reads.clone(),
+        trace: task.trace,
     }
 }
 
@@ -371,10 +375,14 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         returns: message.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,
         catalog: message.catalog.map_or_else(|| Ok(Catalog::default()), catalog_from_wire)?,
         secrets: message.secrets.map(secrets::from_wire).transpose()?.unwrap_or_default(),
-        cache: message.cache,
+        cache: message.cache.map(|cache| super::CachePolicy {
+            ignored_variables: cache.ignore_env,
+            ignores_network: cache.ignore_network,
+            ttl: cache.ttl_micros.map(Span),
+        }),
         varies: message.varies,
         keep: message.keep,
-        reads: message.reads,
+        trace: message.trace,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 
-use super::{Backoff, ParameterKind, Placement, SecretLocation, StepArgument};
+use super::{Backoff, CachePolicy, ParameterKind, Placement, SecretLocation, StepArgument};
 use crate::plugin::Plugin;
 use crate::time::Span;
 
@@ -29,13 +29,13 @@ pub struct Task {
     pub catalog: Catalog,
     pub secrets: Secrets,
     /// Reuses the result of an earlier run if the inputs are unchanged.
-    pub cache: bool,
+    pub cache: Option<CachePolicy>,
+    /// `trace: true`. See [`Task::is_traced`].
+    pub trace: bool,
     /// Names of values and patterns of files that differ from run to run, such as times.
     pub varies: Vec<String>,
     /// Patterns of checkpoint files, which the next attempt starts with.
     pub keep: Vec<String>,
-    /// Patterns of project files that the command reads implicitly.
-    pub reads: Vec<String>,
 }
 
 /// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
@@ -57,15 +57,20 @@ impl Default for Task {
             catalog: Catalog::default(),
             returns: Vec::new(),
             secrets: Secrets::default(),
-            cache: false,
+            cache: None,
+            trace: false,
             varies: Vec::new(),
             keep: Vec::new(),
-            reads: Vec::new(),
         }
     }
 }
 
 impl Task {
+    /// Whether the files that the task reads and writes are recorded.
+    pub fn is_traced(&self) -> bool {
+        self.trace || self.cache.is_some()
+    }
+
     /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {

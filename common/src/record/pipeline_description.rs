@@ -147,7 +147,7 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
         add("source of secrets", format!("{:?}", task.secrets.source));
     }
-    add("cache", task.cache.to_string());
+    add("cache", task.cache.is_some().to_string());
 }
 
 fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {

@@ -31,7 +31,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(2);
 const RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The metadata that changes with the content of a file. The default matches no file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct FileStamp {
     inode: u64,
     pub size: u64,
@@ -83,6 +83,10 @@ pub struct KnownFiles {
 }
 
 impl KnownFiles {
+    pub fn count(&self) -> usize {
+        self.files.len()
+    }
+
     pub fn hash(&self, stamp: FileStamp) -> Option<Digest> {
         let index = self.files.binary_search_by_key(&stamp, |record| record.stamp).ok()?;
         (stamp != FileStamp::default()).then(|| self.files[index].hash)

@@ -7,6 +7,7 @@ mod blob_source;
 mod blob_store;
 pub mod bucket;
 pub mod code_snapshot;
+pub mod credential_files;
 pub mod disk_space;
 pub mod files;
 mod gitignore;
@@ -20,6 +21,7 @@ pub mod regular_file;
 mod result_cache;
 mod shared_store;
 mod store_errors;
+pub mod trace;
 pub mod tree;
 pub mod upload;
 

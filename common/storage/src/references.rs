@@ -13,6 +13,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::value::Value;
 
+use crate::trace::Trace;
 use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +62,10 @@ impl BlobUse {
 pub struct References<'a> {
     source: &'a dyn BlobSource,
     visit: &'a mut dyn FnMut(BlobUse),
-    // Two sets, or a submitter could hide the files of a tree by claiming its listing as a value.
+    // Separate sets, or a submitter could hide the files of a tree by claiming its listing as a value.
     followed_nodes: HashSet<Digest>,
     followed_values: HashSet<Digest>,
+    followed_traces: HashSet<Digest>,
 }
 
 impl<'a> References<'a> {
@@ -73,6 +75,7 @@ impl<'a> References<'a> {
             visit,
             followed_nodes: HashSet::new(),
             followed_values: HashSet::new(),
+            followed_traces: HashSet::new(),
         }
     }
 
@@ -82,6 +85,9 @@ impl<'a> References<'a> {
 
     /// Visits what a parameter or an output refers to.
     pub fn value(&mut self, key: &str, value: &Value) -> Result<(), Error> {
+        if let Some(blob) = Trace::named_by(key, value) {
+            return self.trace(blob);
+        }
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),
             Some(Artifact::Tree(artifact)) => self.tree(artifact.tree.root)?,
@@ -104,6 +110,27 @@ impl<'a> References<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Visits a trace and its stored files. The outputs of its result are those of its step.
+    pub fn trace(&mut self, blob: Digest) -> Result<(), Error> {
+        if !self.followed_traces.insert(blob) {
+            return Ok(());
+        }
+        (self.visit)(BlobUse::Whole(blob));
+        ignore_unreachable(Trace::load(self.source, blob).and_then(|trace| {
+            let log = trace.result.and_then(|result| result.log);
+            trace
+                .shared_inputs
+                .into_iter()
+                .chain(log)
+                .for_each(|it| (self.visit)(BlobUse::Whole(it)));
+            trace
+                .written_files
+                .into_iter()
+                .chain(trace.input_files)
+                .try_for_each(|it| self.tree(it))
+        }))
     }
 
     fn file(&mut self, content: &FileContent) {

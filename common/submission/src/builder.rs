@@ -93,7 +93,7 @@ impl<'a> SubmissionBuilder<'a> {
     ) -> Result<Submission, Error> {
         self.resolve_data(&mut pipeline, DataMode::DryRun)?;
         let mut submission = self.without_code(pipeline)?;
-        let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
+        let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache.is_some());
         if !self.runs_in_place() && (reuses_run || has_cache) {
             match self.add_snapshot(&mut submission) {
                 // A viewer may not upload files, and gets the rest of the plan.

@@ -18,6 +18,7 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::Digest;
 use dagmar_storage::code_snapshot::check_size;
+use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
 };
@@ -26,7 +27,6 @@ use git2::{ErrorCode, Repository, Status, StatusOptions};
 use walkdir::WalkDir;
 
 use crate::ProjectDir;
-use crate::credential_files::is_credential;
 use crate::data_parameters::data_path;
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.

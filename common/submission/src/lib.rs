@@ -14,7 +14,6 @@
 
 mod builder;
 pub mod code_snapshot;
-mod credential_files;
 mod data_parameters;
 pub mod git;
 mod in_place;

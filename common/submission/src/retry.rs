@@ -177,7 +177,7 @@ impl SubmissionBuilder<'_> {
 }
 
 fn has_recorded_code(context: &RunContext) -> bool {
-    context.code_snapshot.or(context.exported_snapshot).is_some()
+    context.code_snapshot.or(context.in_place_snapshot).is_some()
 }
 
 /// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.

@@ -54,7 +54,7 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
     references.values(&record.initial_parameters)?;
     references.values(&record.final_parameters)?;
     follow_snapshots(references, &record.context)?;
-    record.context.exported_snapshot.into_iter().try_for_each(|root| references.tree(root))?;
+    record.context.in_place_snapshot.into_iter().try_for_each(|root| references.tree(root))?;
     for entry in run_log.entries {
         match entry? {
             RunLogEntry::Node(node) => follow_step(references, &node)?,

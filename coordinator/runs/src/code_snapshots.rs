@@ -54,7 +54,7 @@ pub fn use_recorded(
             return Err(missing_snapshot_error(run));
         }
     }
-    if let (None, Some(exported)) = (context.code_snapshot, context.exported_snapshot) {
+    if let (None, Some(exported)) = (context.code_snapshot, context.in_place_snapshot) {
         context.code_snapshot = is_complete(exported)?.then_some(exported);
     }
     Ok(())

@@ -57,7 +57,7 @@ fn plan_from_cache(
 ) -> Result<v1::RunPlan, Error> {
     let mut plan = v1::RunPlan::default();
     let mut forecast = CacheForecast::new();
-    if graph.tasks.iter().any(|task| task.cache) {
+    if graph.tasks.iter().any(|task| task.cache.is_some()) {
         if let Some(tree) = backend.working_tree() {
             forecast = tree.forecast_cache(submission, graph);
         } else if let Some((run, predicted)) = forecast_from_last_run(backend, submission, graph)? {
@@ -68,7 +68,10 @@ fn plan_from_cache(
         let (action, reasons) = match forecast.remove(&path) {
             Some(reasons) if reasons.is_empty() => (StepAction::Reuse, reasons),
             Some(reasons) => (StepAction::Run, reasons),
-            None => (StepAction::Run, Vec::from_iter(task.cache.then(|| UNLESS_CACHED.to_owned()))),
+            None => (
+                StepAction::Run,
+                Vec::from_iter(task.cache.is_some().then(|| UNLESS_CACHED.to_owned())),
+            ),
         };
         let reused_count = (action == StepAction::Reuse).into();
         let path = format_step_path(&path);
@@ -98,7 +101,8 @@ fn forecast_from_last_run(
     };
     let (archive, plan) = use_cached::plan(backend, submission, &last.run_id)?;
     let uncached = uncached_steps(archive.entries(), &runs)?;
-    let running = graph.steps().filter(|(path, task)| !task.cache || uncached.contains(path));
+    let running =
+        graph.steps().filter(|(path, task)| task.cache.is_none() || uncached.contains(path));
     let running: BTreeSet<String> = running.map(|(path, _)| path).collect();
     let mut forecast = CacheForecast::new();
     for mut task in plan.tasks().filter(|task| !running.contains(&task.path)) {

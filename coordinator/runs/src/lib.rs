@@ -12,6 +12,7 @@ pub mod code_snapshots;
 pub mod data_parameters;
 pub mod diff;
 pub mod dry_run;
+pub mod environments;
 pub mod explain;
 pub mod gc;
 mod history;

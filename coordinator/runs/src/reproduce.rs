@@ -29,7 +29,7 @@ pub(crate) fn reproduce(
     let record = &archive.manifest.record;
     let mut graph = images::pinned_graph(archive.run_log()?, None)?;
     // A cache hit would prove nothing.
-    graph.tasks.iter_mut().for_each(|task| task.cache = false);
+    graph.tasks.iter_mut().for_each(|task| task.cache = None);
     let recorded = Submission::from_record(record.clone(), graph::encode(&graph).into(), request);
     let mut submission = Submission { run, is_id_generated, ..recorded };
     submission.context.submitter = submitter;
@@ -43,7 +43,7 @@ pub(crate) fn reproduce(
         warnings.push(format!("{original} was retried: all steps use the code of the last retry"));
     }
     code_snapshots::use_recorded(backend, &original, &mut submission.context)?;
-    if record.context.exported_snapshot.is_some() && submission.context.code_snapshot.is_none() {
+    if record.context.in_place_snapshot.is_some() && submission.context.code_snapshot.is_none() {
         return Err(code_snapshots::missing_snapshot_error(&original));
     }
     if let Some(tree) = backend.working_tree().filter(|_| record.context.code_snapshot.is_none()) {

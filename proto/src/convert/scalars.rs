@@ -69,6 +69,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
         OutputKind::FileRequest => v1::OutputKind::FileRequest,
         OutputKind::UnstoredFiles => v1::OutputKind::UnstoredFiles,
         OutputKind::CacheStatus => v1::OutputKind::CacheStatus,
+        OutputKind::Trace => v1::OutputKind::Trace,
     }
 }
 

@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("coordinator/member", "common coordinator/core coordinator/replica"),
     ("coordinator/*", "common/* proto coordinator/*"),
     ("worker/autoscaler", "common/* proto"),
+    ("worker/tracer", "common common/storage worker/supervisor"),
     ("worker", "common/* proto worker/*"),
     ("standalone", "common/* proto coordinator/* worker/*"),
     ("cli", "common/* proto coordinator/* worker/* standalone"),

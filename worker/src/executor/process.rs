@@ -464,7 +464,7 @@ fn publishes(
             .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
         return Ok(true);
     }
-    Ok(start.task.cache || workspace.is_some() || returns_data(&start.task))
+    Ok(start.task.is_traced() || workspace.is_some() || returns_data(&start.task))
 }
 
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {

@@ -272,7 +272,7 @@ impl Stages {
             let has_python = start.task.environment.python.is_some();
             start.code_snapshot.is_some() || !start.task.catalog.is_empty() || has_python
         };
-        start.task.cache
+        start.task.is_traced()
             || has_files
             || attempts::may_need_inputs(start)
             || self.locks.is_some() && PathLocks::is_needed(start)

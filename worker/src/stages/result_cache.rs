@@ -134,7 +134,7 @@ impl Workspaces {
     /// On a cache hit, restores the trial's files and returns its outcome.
     pub fn cached_outcome(&self, start: &StartTrial, workspace: Option<&Path>) -> Option<Outcome> {
         // A retry always runs.
-        if !start.task.cache || start.name.attempt != 1 {
+        if start.task.cache.is_none() || start.name.attempt != 1 {
             return None;
         }
         let found = self.find(start, workspace.unwrap_or(&self.root)).inspect_err(|error| {

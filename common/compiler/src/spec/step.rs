@@ -228,10 +228,9 @@ fn read_task<'t>(
         returns,
         catalog,
         secrets,
-        cache: fields.boolean("cache", report) == Some(true),
+        cache: (fields.boolean("cache", report) == Some(true)).then(Default::default),
         varies: patterns("varies", report),
         keep: patterns("keep", report),
-        reads: patterns("reads", report),
         ..policy
     }))
 }

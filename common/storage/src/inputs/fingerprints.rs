@@ -360,7 +360,7 @@ mod tests {
             assert_eq!(files(text), all, "{text}");
         }
         assert!(files("echo $((2 * 3)); . /none").is_empty());
-        let declared = Task { reads: vec!["data/*".into(), "b.txt".into()], ..script("tool") };
+        let declared = script("tool");
         let read = read(root, &declared);
         assert_eq!(read.0.keys().collect::<Vec<_>>(), ["b.txt", "data/c"]);
         let expected = ["file b.txt", "file data/c"];

@@ -141,7 +141,7 @@ pub struct InputReferences {
 impl InputReferences {
     pub fn of_task(task: &Task, context: &InputContext) -> InputReferences {
         let mut references = InputReferences {
-            read_patterns: compile_patterns(&task.reads),
+            read_patterns: compile_patterns(&[]),
             put_patterns: compile_patterns(&task.catalog.put),
             pipeline: context.pipeline.clone(),
             external_parameters: context.external_parameters.clone(),

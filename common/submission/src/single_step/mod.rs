@@ -247,7 +247,7 @@ impl SingleStep {
     /// For a step that a person operates: it always runs, once, and without a time limit.
     pub fn make_interactive(&mut self) {
         let task = self.task();
-        (task.time_limit, task.max_attempts, task.cache) = (None, 1, false);
+        (task.time_limit, task.max_attempts, task.cache) = (None, 1, None);
     }
 }
 

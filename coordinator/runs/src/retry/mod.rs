@@ -175,7 +175,7 @@ fn changed_files(
     next: &RunContext,
 ) -> Result<Vec<Difference>, Error> {
     let last = &archive.manifest.record.context;
-    let recorded = last.code_snapshot.or(last.exported_snapshot);
+    let recorded = last.code_snapshot.or(last.in_place_snapshot);
     if next.code_snapshot.is_some() && next.code_snapshot == recorded {
         return Ok(Vec::new());
     }

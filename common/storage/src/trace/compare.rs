@@ -1,0 +1,168 @@
+//! Whether the observations of a trace still hold.
+
+use std::fmt;
+
+use dagmar_common::ids::Digest;
+
+use super::{EntryName, FileState, Input, Listing, Observation, Salt, Trace, TracedPath};
+
+/// A comparison stops after this many changes.
+const CHANGES_MAX: usize = 20;
+
+/// The files that a step would see. Each method returns None if the view cannot tell.
+pub trait FileView {
+    /// Never [`FileState::Credential`], unless the view has it from a trace.
+    fn state(&self, path: &TracedPath) -> Option<FileState>;
+
+    /// The sorted entries of a directory.
+    fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>>;
+
+    /// The source that a Python step would import from this path.
+    fn module(&self, path: &TracedPath) -> Option<FileState> {
+        self.state(path)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    Modified(TracedPath),
+    /// The step looked for this path in vain, or listed its directory.
+    Added(TracedPath),
+    Removed(TracedPath),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Comparison {
+    /// The first changes.
+    pub changes: Vec<Change>,
+    /// The first path about which the view cannot tell.
+    pub unknown: Option<TracedPath>,
+}
+
+impl Trace {
+    /// Compares the inputs, except for the shared ones. `salt` is that of this catalog.
+    pub fn compare(&self, view: &dyn FileView, salt: Option<&Salt>) -> Comparison {
+        Comparison::of(&self.inputs, view, salt.filter(|salt| salt.id() == self.key.salt))
+    }
+}
+
+impl Comparison {
+    /// `salt` is the one with which the inputs were recorded, if it is known.
+    pub fn of<'a>(
+        inputs: impl IntoIterator<Item = &'a Input>,
+        view: &dyn FileView,
+        salt: Option<&Salt>,
+    ) -> Comparison {
+        let mut comparison = Comparison::default();
+        for input in inputs {
+            match input.changes(view, salt) {
+                Some(changes) => comparison.add(changes),
+                None => _ = comparison.unknown.get_or_insert_with(|| input.path.clone()),
+            }
+            if comparison.changes.len() == CHANGES_MAX {
+                break;
+            }
+        }
+        comparison
+    }
+
+    pub fn is_unchanged(&self) -> bool {
+        self.changes.is_empty() && self.unknown.is_none()
+    }
+
+    pub fn merge(&mut self, other: Comparison) {
+        self.add(other.changes);
+        self.unknown = self.unknown.take().or(other.unknown);
+    }
+
+    fn add(&mut self, changes: Vec<Change>) {
+        for change in changes {
+            if self.changes.len() < CHANGES_MAX && !self.changes.contains(&change) {
+                self.changes.push(change);
+            }
+        }
+    }
+}
+
+impl Input {
+    /// None if the view cannot tell.
+    fn changes(&self, view: &dyn FileView, salt: Option<&Salt>) -> Option<Vec<Change>> {
+        let Input { path, observed } = self;
+        let (current, is_same) = match observed {
+            Observation::Listing(listing) => return listing.changes(path, view),
+            Observation::Module(hash) => {
+                let current = view.module(path)?;
+                let is_same = current.hash() == Some(*hash);
+                (current, is_same)
+            }
+            Observation::AbsentOrEmpty => {
+                let current = view.state(path)?;
+                let is_same =
+                    current == FileState::Absent || current.hash() == Some(Digest::of(b""));
+                (current, is_same)
+            }
+            Observation::State(recorded) => {
+                let current = view.state(path)?;
+                let is_same = recorded.matches(&current, salt)?;
+                (current, is_same)
+            }
+        };
+        let change = match (observed, current) {
+            _ if is_same => return Some(Vec::new()),
+            (Observation::State(FileState::Absent) | Observation::AbsentOrEmpty, _) => {
+                Change::Added
+            }
+            (_, FileState::Absent) => Change::Removed,
+            _ => Change::Modified,
+        };
+        Some(vec![change(path.clone())])
+    }
+}
+
+impl FileState {
+    /// Whether this recorded state is the `current` one. None if that takes the missing salt.
+    pub fn matches(&self, current: &FileState, salt: Option<&Salt>) -> Option<bool> {
+        match (self, current) {
+            (FileState::Credential(salted), FileState::File { hash, .. }) => {
+                Some(salt?.hash(&hash.0) == *salted)
+            }
+            _ => Some(self == current),
+        }
+    }
+}
+
+impl Listing {
+    fn changes(&self, path: &TracedPath, view: &dyn FileView) -> Option<Vec<Change>> {
+        let mut current = match view.state(path)? {
+            FileState::Directory => view.list(path)?,
+            FileState::Absent if self.may_be_absent => Vec::new(),
+            FileState::Absent => return Some(vec![Change::Removed(path.clone())]),
+            _ => return Some(vec![Change::Modified(path.clone())]),
+        };
+        current.retain(|name| self.counts(name));
+        let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
+            let names = names.iter().filter(|name| others.binary_search(name).is_err());
+            names.take(CHANGES_MAX).map(|name| change(path.join(name))).collect::<Vec<Change>>()
+        };
+        let added = only_in(&current, &self.names, Change::Added);
+        Some([added, only_in(&self.names, &current, Change::Removed)].concat())
+    }
+}
+
+impl Change {
+    pub fn path(&self) -> &TracedPath {
+        match self {
+            Change::Modified(path) | Change::Added(path) | Change::Removed(path) => path,
+        }
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::Modified(path) => write!(f, "{path} changed"),
+            Change::Added(path) => write!(f, "{path} was added"),
+            Change::Removed(path) => write!(f, "{path} was removed"),
+        }
+    }
+}

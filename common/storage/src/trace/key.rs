@@ -1,0 +1,109 @@
+//! The key of a step: the hashes of everything that it is given, each under a name.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bincode::{Decode, Encode};
+use dagmar_common::ids::Digest;
+use sha2::{Digest as _, Sha256};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct StepKey {
+    pub parts: BTreeMap<KeyPart, Digest>,
+    /// The [`Salt::id`] of the salt in the key and in its trace.
+    pub salt: Digest,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum KeyPart {
+    /// The stable name of the project.
+    Project,
+    /// A part of the step's definition, named as in a pipeline file: `run`, `env`, `returns`.
+    Definition(String),
+    /// The digest of the container image.
+    Image,
+    /// A parameter that the step is given, or has asked for in vain.
+    Value(String),
+    /// The names of all parameters, for a step that sees all of them.
+    ValueNames,
+    /// The artifacts that the step fetched by this pattern while it ran.
+    Artifacts(String),
+    /// An inherited environment variable, salted.
+    Variable(String),
+    /// Salted.
+    Secret(String),
+}
+
+/// Keeps anybody who reads a trace from guessing a secret from its hash. Each catalog has its own,
+/// which is never exported.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Salt(pub [u8; 32]);
+
+impl StepKey {
+    /// The hash of the parts that `is_selected` accepts.
+    pub fn digest(&self, is_selected: impl Fn(&KeyPart) -> bool) -> Digest {
+        let mut hash = Sha256::new();
+        for (part, digest) in self.parts.iter().filter(|(part, _)| is_selected(part)) {
+            let (kind, name) = part.kind_and_name();
+            for field in [kind.as_bytes(), name.as_bytes(), &digest.0] {
+                hash.update((field.len() as u64).to_le_bytes());
+                hash.update(field);
+            }
+        }
+        Digest(hash.finalize().into())
+    }
+
+    /// The parts that differ, or that only one key has. Salted parts are left out if the salts
+    /// differ.
+    pub fn differences<'a>(&'a self, other: &'a StepKey) -> impl Iterator<Item = &'a KeyPart> {
+        let added = other.parts.keys().filter(|part| !self.parts.contains_key(part));
+        let changed = self.parts.keys().filter(|it| self.parts.get(it) != other.parts.get(it));
+        changed.chain(added).filter(|part| self.salt == other.salt || !part.is_salted())
+    }
+}
+
+impl KeyPart {
+    pub fn is_salted(&self) -> bool {
+        matches!(self, KeyPart::Variable(_) | KeyPart::Secret(_))
+    }
+
+    /// The stable encoding.
+    fn kind_and_name(&self) -> (&'static str, &str) {
+        match self {
+            KeyPart::Project => ("project", ""),
+            KeyPart::Definition(name) => ("definition", name),
+            KeyPart::Image => ("image", ""),
+            KeyPart::Value(name) => ("value", name),
+            KeyPart::ValueNames => ("value names", ""),
+            KeyPart::Artifacts(pattern) => ("artifacts", pattern),
+            KeyPart::Variable(name) => ("variable", name),
+            KeyPart::Secret(name) => ("secret", name),
+        }
+    }
+}
+
+impl fmt::Display for KeyPart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            KeyPart::Project => f.write_str("the project"),
+            KeyPart::Definition(name) => write!(f, "the step's `{name}`"),
+            KeyPart::Image => f.write_str("the container image"),
+            KeyPart::Value(name) => write!(f, "parameter {name}"),
+            KeyPart::ValueNames => f.write_str("the set of parameters"),
+            KeyPart::Artifacts(pattern) => write!(f, "artifact {pattern}"),
+            KeyPart::Variable(name) => write!(f, "variable {name}"),
+            KeyPart::Secret(name) => write!(f, "secret {name}"),
+        }
+    }
+}
+
+impl Salt {
+    pub fn hash(&self, bytes: &[u8]) -> Digest {
+        Digest(Sha256::new().chain_update(self.0).chain_update(bytes).finalize().into())
+    }
+
+    /// Shows whether two traces have the same salt, without revealing it.
+    pub fn id(&self) -> Digest {
+        Digest::of(&[b"salt id", &self.0[..]].concat())
+    }
+}

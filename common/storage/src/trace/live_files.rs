@@ -1,0 +1,135 @@
+//! The files on this machine, as a [`FileView`].
+
+use std::collections::HashMap;
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::SystemTime;
+
+use dagmar_common::ids::Digest;
+
+use super::{EntryName, FileState, FileView, TracedPath};
+use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
+use crate::{hash, regular_file};
+
+/// A smaller file is hashed faster than its record is loaded by a later process.
+const PERSISTED_BYTES_MIN: u64 = 16 << 10;
+/// A memo with more records starts anew.
+const RECORDS_MAX: usize = 200_000;
+
+/// Hashes files, and reads each version only once. The default remembers nothing on disk.
+#[derive(Default)]
+pub struct FileHashes {
+    memo: HashMemo,
+    persisted: OnceLock<KnownFiles>,
+    recent: Mutex<HashMap<FileStamp, Digest>>,
+}
+
+/// The files of a step that runs in `project`, read with the rights of the calling thread.
+#[derive(Clone, Copy)]
+pub struct LiveFiles<'a> {
+    pub project: &'a Path,
+    pub hashes: &'a FileHashes,
+}
+
+impl FileHashes {
+    /// Remembers hashes in `directory`. Call it with the rights of that directory's owner.
+    pub fn persisted_in(directory: &Path) -> FileHashes {
+        FileHashes { memo: HashMemo::new(directory, Path::new("/")), ..FileHashes::default() }
+    }
+
+    /// The state of a path, with the metadata that belongs to it. Fails if the file is being
+    /// written.
+    pub fn state(&self, path: &Path) -> io::Result<(FileState, Option<Metadata>)> {
+        let state = |metadata: &Metadata| {
+            Ok(if metadata.is_file() {
+                let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+                FileState::File { hash: self.hash(path, metadata)?, size, is_executable }
+            } else if metadata.is_symlink() {
+                FileState::Link(fs::read_link(path)?.into_os_string().into_vec())
+            } else if metadata.is_dir() {
+                FileState::Directory
+            } else {
+                FileState::Special
+            })
+        };
+        let metadata = match fs::symlink_metadata(path) {
+            Ok(metadata) => metadata,
+            Err(error) => return state_of_error(error).map(|state| (state, None)),
+        };
+        Ok((state(&metadata).or_else(state_of_error)?, Some(metadata)))
+    }
+
+    fn hash(&self, path: &Path, metadata: &Metadata) -> io::Result<Digest> {
+        let stamp = FileStamp::of(metadata);
+        let persisted =
+            || (stamp.size >= PERSISTED_BYTES_MIN).then(|| self.persisted().hash(stamp))?;
+        let recent = self.recent().get(&stamp).copied();
+        if let Some(known) = recent.or_else(persisted) {
+            return Ok(known);
+        }
+        let (started_at, file) = (SystemTime::now(), regular_file::open(path)?);
+        let digest = hash(file.try_clone()?)?;
+        if FileStamp::of(&file.metadata()?) != stamp {
+            return Err(io::Error::other("the file changed while it was read"));
+        }
+        if stamp.if_settled(started_at) == stamp {
+            let mut recent = self.recent();
+            if recent.len() >= RECORDS_MAX {
+                recent.clear();
+            }
+            if recent.insert(stamp, digest).is_none() && stamp.size >= PERSISTED_BYTES_MIN {
+                self.memo.append(stamp, digest);
+            }
+        }
+        Ok(digest)
+    }
+
+    fn persisted(&self) -> &KnownFiles {
+        self.persisted.get_or_init(|| {
+            let known = self.memo.load();
+            if known.count() > RECORDS_MAX {
+                self.memo.replace(std::iter::empty());
+            }
+            known
+        })
+    }
+
+    fn recent(&self) -> MutexGuard<'_, HashMap<FileStamp, Digest>> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn state_of_error(error: io::Error) -> io::Result<FileState> {
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => {
+            Ok(FileState::Absent)
+        }
+        ErrorKind::PermissionDenied => Ok(FileState::Unreadable),
+        _ => Err(error),
+    }
+}
+
+impl FileView for LiveFiles<'_> {
+    fn state(&self, path: &TracedPath) -> Option<FileState> {
+        self.hashes.state(&self.project.join(path.as_path())).ok().map(|(state, _)| state)
+    }
+
+    fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
+        list_directory(&self.project.join(path.as_path())).ok()
+    }
+}
+
+/// The sorted entries of a directory.
+pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
+    let name = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        Ok(EntryName::new(&entry.file_name(), entry.file_type().is_ok_and(|it| it.is_dir())))
+    };
+    let mut names = fs::read_dir(path)?.map(name).collect::<io::Result<Vec<_>>>()?;
+    names.sort_unstable();
+    Ok(names)
+}

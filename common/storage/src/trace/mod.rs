@@ -1,0 +1,259 @@
+//! Traces: what a step was given, what it read and what it wrote (decision 0059).
+//!
+//! A trace is a blob, which the outcome of its attempt names. The cache, `retry`, `--dry-run` and
+//! `reproduce` all decide with [`Trace::compare`] whether it still holds.
+
+mod compare;
+mod key;
+mod live_files;
+mod path;
+mod restore;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use bincode::{Decode, Encode};
+pub use compare::{Change, Comparison, FileView};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{OutputSource, OutputValue};
+use dagmar_common::output::OutputKind;
+use dagmar_common::value::Value;
+pub use key::{KeyPart, Salt, StepKey};
+pub use live_files::{FileHashes, LiveFiles, list_directory};
+pub use path::{EntryName, TracedPath};
+pub use restore::{Conflict, Restoration};
+
+use crate::tree::Tree;
+use crate::{BlobSource, regular_file};
+
+const VERSION: u16 = 1;
+const TRACE_BYTES_MAX: u64 = 512 << 20;
+
+/// Python's bytecode stands for its source, so this directory is neither an input nor an output.
+pub const BYTECODE_DIR: &str = "__pycache__";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Trace {
+    pub key: StepKey,
+    /// Sorted by path.
+    pub inputs: Vec<Input>,
+    /// A blob of [`SharedInputs`]: inputs outside the project that other attempts have, too.
+    pub shared_inputs: Option<Digest>,
+    /// Sorted by path.
+    pub writes: Vec<Write>,
+    /// The tree with the stored contents of the files that the step wrote in the project.
+    pub written_files: Option<Digest>,
+    /// The tree with the stored contents of project inputs that no snapshot and no step provides.
+    pub input_files: Option<Digest>,
+    /// The addresses to which the step connected, such as `10.0.0.7:5432`.
+    pub connections: Vec<String>,
+    /// Why these observations do not determine the step's result.
+    pub doubts: Vec<Doubt>,
+    /// Present if the attempt has succeeded.
+    pub result: Option<TracedResult>,
+}
+
+/// Sorted by path. The items of a map store their common inputs once, such as a library's files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SharedInputs(pub Vec<Input>);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct Input {
+    pub path: TracedPath,
+    pub observed: Observation,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub enum Observation {
+    /// The step read, executed or looked up the path.
+    State(FileState),
+    /// The step opened the file in a way that creates it if it is missing, and found nothing in it.
+    AbsentOrEmpty,
+    Listing(Listing),
+    /// The step imported this source as a Python module of the project. It may have come from the
+    /// run's snapshot instead of the disk.
+    Module(Digest),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub enum FileState {
+    Absent,
+    File {
+        hash: Digest,
+        size: u64,
+        is_executable: bool,
+    },
+    /// A credential file, by the salted hash of its hash. It is never stored or shown.
+    Credential(Digest),
+    Directory,
+    /// A symbolic link, with the bytes of its target.
+    Link(Vec<u8>),
+    /// A socket, a pipe or a device.
+    Special,
+    /// The step's user may not read the file, or a directory above it.
+    Unreadable,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct Listing {
+    /// Sorted.
+    pub names: Vec<EntryName>,
+    /// Sorted. Entries that do not count, such as those that the step writes.
+    pub ignored: Vec<EntryName>,
+    pub filter: ListingFilter,
+    /// The step creates the directory if it is missing.
+    pub may_be_absent: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub enum ListingFilter {
+    #[default]
+    All,
+    /// Python searched the directory for the metadata of installed packages.
+    PackageMetadata,
+}
+
+/// What a step left at a path. [`FileState::Absent`] is a deletion.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Write {
+    pub path: TracedPath,
+    pub state: FileState,
+    /// The permission bits.
+    pub mode: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Doubt {
+    /// The step changed a file that it had read, or appended to it. The input has the old state,
+    /// if that is known.
+    ModifiedInput(TracedPath),
+    /// Another process changed an input while the step ran.
+    ChangedWhileRunning(TracedPath),
+    /// The step read from a named pipe or a device.
+    ReadSpecialFile(TracedPath),
+    /// The step wrote something that a later run cannot restore, such as a socket.
+    UnrestorableWrite(TracedPath),
+    /// Some or all system calls were not observed.
+    NotTraced(String),
+}
+
+/// What a cache hit repeats, besides the writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TracedResult {
+    /// The outputs of the attempt, without its trace and its cache status.
+    pub outputs: Vec<OutputValue>,
+    /// A blob with the attempt's stdout and stderr.
+    pub log: Option<Digest>,
+}
+
+impl Trace {
+    pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<Trace, Error> {
+        load(source, EnvelopeKind::Trace, blob)
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        seal(EnvelopeKind::Trace, self)
+    }
+
+    /// The output with which an attempt names its trace.
+    pub fn output(blob: Digest) -> OutputValue {
+        let (key, value) = (OutputKind::Trace.key(""), Value::text(&blob.to_string()));
+        OutputValue { key, value, source: OutputSource::File }
+    }
+
+    /// The blob of the trace, if this output names one.
+    pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
+        OutputKind::Trace.matches(key).then(|| Digest::from_hex(&value.unquoted()))?
+    }
+
+    /// The blob of the trace among the outputs of a step.
+    pub fn named_in(outputs: &[(impl AsRef<str>, Value)]) -> Option<Digest> {
+        outputs.iter().find_map(|(key, value)| Trace::named_by(key.as_ref(), value))
+    }
+
+    pub fn load_shared_inputs(&self, source: &dyn BlobSource) -> Result<SharedInputs, Error> {
+        self.shared_inputs.map_or(Ok(SharedInputs::default()), |it| SharedInputs::load(source, it))
+    }
+
+    pub fn load_written_files(&self, source: &dyn BlobSource) -> Result<Tree, Error> {
+        self.written_files.map_or(Ok(Tree::default()), |root| Tree::load_root(source, root))
+    }
+
+    /// False if the step may have read or written files that the trace does not have.
+    pub fn is_complete(&self) -> bool {
+        !self.doubts.iter().any(|doubt| matches!(doubt, Doubt::NotTraced(_)))
+    }
+}
+
+impl SharedInputs {
+    pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<SharedInputs, Error> {
+        load(source, EnvelopeKind::SharedInputs, blob)
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        seal(EnvelopeKind::SharedInputs, self)
+    }
+}
+
+impl Listing {
+    pub fn counts(&self, name: &EntryName) -> bool {
+        let is_selected = match self.filter {
+            ListingFilter::All => name.as_bytes() != BYTECODE_DIR.as_bytes(),
+            ListingFilter::PackageMetadata => name.as_bytes().ends_with(b"-info"),
+        };
+        is_selected && self.ignored.binary_search(name).is_err()
+    }
+}
+
+impl FileState {
+    /// The hash of a regular file's content.
+    pub fn hash(&self) -> Option<Digest> {
+        match self {
+            FileState::File { hash, .. } => Some(*hash),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Doubt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Doubt::ModifiedInput(path) => {
+                write!(f, "the step changed {path}, which it had read or appended to")
+            }
+            Doubt::ChangedWhileRunning(path) => write!(f, "{path} changed while the step ran"),
+            Doubt::ReadSpecialFile(path) => write!(f, "the step used the pipe or device {path}"),
+            Doubt::UnrestorableWrite(path) => {
+                write!(f, "the step wrote {path}, which cannot be restored")
+            }
+            Doubt::NotTraced(reason) => write!(f, "the step could not be traced: {reason}"),
+        }
+    }
+}
+
+fn seal(kind: EnvelopeKind, value: &impl Encode) -> Vec<u8> {
+    let mut body = Vec::new();
+    encoding::encode_into(value, &mut body);
+    envelope::seal(kind, VERSION, &body)
+}
+
+fn load<T>(source: &dyn BlobSource, kind: EnvelopeKind, blob: Digest) -> Result<T, Error>
+where
+    T: for<'a> bincode::BorrowDecode<'a, ()>,
+{
+    let invalid = |reason: &dyn fmt::Display| {
+        Error::new(Code::BadProject, format!("blob {blob} is not a valid trace"))
+            .with_detail(reason.to_string())
+    };
+    let bytes = regular_file::read(source.open_blob(blob)?, TRACE_BYTES_MAX);
+    let bytes = bytes.map_err(|error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => invalid(&error),
+        _ => Error::storage("read", blob.to_string().as_ref(), &error),
+    })?;
+    let (_, body) = envelope::open(kind, VERSION, &bytes).map_err(|error| invalid(&error))?;
+    encoding::decode(body).map_err(|error| invalid(&error))
+}

@@ -1,0 +1,104 @@
+//! Paths and names in traces. They need not be UTF-8.
+
+use std::cmp::Ordering;
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use bincode::de::Decoder;
+use bincode::error::DecodeError;
+use bincode::{Decode, Encode};
+use dagmar_common::data::display_path;
+
+/// A path without symbolic links above its last name. It is relative inside the project, empty for
+/// the project itself, and absolute outside, so `project.join(path)` finds it in any workspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
+pub struct TracedPath(Vec<u8>);
+
+/// The name of an entry in a directory. That of a subdirectory ends with `/`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct EntryName(Vec<u8>);
+
+impl TracedPath {
+    /// `path` must be in normal form: no `.`, no `..` and no redundant slashes.
+    pub fn new(path: impl AsRef<Path>) -> Self {
+        TracedPath(path.as_ref().as_os_str().as_bytes().to_vec())
+    }
+
+    /// The form of an absolute path for a step that runs in `project`.
+    pub fn within(project: &Path, path: &Path) -> Self {
+        TracedPath::new(path.strip_prefix(project).unwrap_or(path))
+    }
+
+    pub fn as_path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.0))
+    }
+
+    pub fn is_in_project(&self) -> bool {
+        !self.0.starts_with(b"/")
+    }
+
+    pub fn join(&self, name: &EntryName) -> TracedPath {
+        TracedPath::new(self.as_path().join(name.as_os_str()))
+    }
+}
+
+/// A directory sorts directly before its content, as in a tree.
+impl Ord for TracedPath {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
+        self.0.iter().map(rank).cmp(other.0.iter().map(rank))
+    }
+}
+
+impl PartialOrd for TracedPath {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// Traces arrive with imported runs, and must not disguise a path as part of the project.
+impl<C> Decode<C> for TracedPath {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let bytes: Vec<u8> = Decode::decode(decoder)?;
+        let names = bytes.strip_prefix(b"/").unwrap_or(&bytes);
+        let is_name = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
+        if names.is_empty() || names.split(|byte| *byte == b'/').all(is_name) {
+            Ok(TracedPath(bytes))
+        } else {
+            Err(DecodeError::Other("a path is not in normal form"))
+        }
+    }
+}
+
+bincode::impl_borrow_decode!(TracedPath);
+
+impl fmt::Display for TracedPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            f.write_str(".")
+        } else {
+            f.write_str(&display_path(self.as_path()))
+        }
+    }
+}
+
+impl EntryName {
+    pub fn new(name: &OsStr, is_directory: bool) -> Self {
+        EntryName([name.as_bytes(), if is_directory { b"/" } else { b"" }].concat())
+    }
+
+    /// The name without the mark of a directory.
+    pub fn as_bytes(&self) -> &[u8] {
+        self.0.strip_suffix(b"/").unwrap_or(&self.0)
+    }
+
+    pub fn as_os_str(&self) -> &OsStr {
+        OsStr::from_bytes(self.as_bytes())
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.0.ends_with(b"/")
+    }
+}

@@ -1,0 +1,155 @@
+//! Repeats the writes of a traced step.
+
+use std::ffi::OsStr;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use thiserror::Error;
+
+use super::{BYTECODE_DIR, FileState, FileView, Salt, TracedPath, Write};
+use crate::BlobSource;
+use crate::tree::{Entry, Existing, Tree, Unpacker, escapes_directory};
+
+/// Why the writes of a step cannot be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Conflict {
+    #[error("restoring {0} would lose content that is not in the catalog")]
+    WouldLose(TracedPath),
+    #[error("{0}, which the step wrote, has changed and is not stored")]
+    NotStored(TracedPath),
+    #[error("cannot check {0}")]
+    Unknown(TracedPath),
+}
+
+/// The changes that make a directory look as if a step had just run in it.
+#[derive(Debug, Default)]
+pub struct Restoration {
+    /// Sorted by path, each with whether something must be removed first.
+    writes: Vec<(Write, bool)>,
+    files: Vec<Entry>,
+}
+
+impl Restoration {
+    /// Plans the `writes` of a trace, whose stored contents are `stored`. `is_held` says whether
+    /// the catalog has the content that is at a path now. `salt` is that of the trace, if known.
+    pub fn plan(
+        (writes, stored): (&[Write], &Tree),
+        view: &dyn FileView,
+        salt: Option<&Salt>,
+        is_held: &dyn Fn(&TracedPath, Digest) -> bool,
+    ) -> Result<Restoration, Conflict> {
+        let mut restoration = Restoration::default();
+        let is_deleted = |path: &TracedPath| {
+            let index = writes.binary_search_by(|write| write.path.cmp(path));
+            index.is_ok_and(|index| writes[index].state == FileState::Absent)
+        };
+        for write in writes {
+            let path = &write.path;
+            let unknown = || Conflict::Unknown(path.clone());
+            let current = view.state(path).ok_or_else(unknown)?;
+            if write.state.matches(&current, salt).ok_or_else(unknown)? {
+                continue;
+            }
+            let entry = stored.get(path.as_path()).filter(|entry| {
+                entry
+                    .content()
+                    .is_some_and(|it| it.is_available() && write.state.hash() == Some(it.hash))
+            });
+            let needs_content = !matches!(
+                write.state,
+                FileState::Absent | FileState::Directory | FileState::Link(_)
+            );
+            let is_project = path.as_path() == Path::new("");
+            if !path.is_in_project() || is_project || needs_content && entry.is_none() {
+                return Err(Conflict::NotStored(path.clone()));
+            }
+            let lost = match &current {
+                FileState::Absent | FileState::Link(_) => None,
+                FileState::File { hash, .. } if is_held(path, *hash) => None,
+                FileState::Directory => {
+                    let names = view.list(path).ok_or_else(unknown)?;
+                    let names = names.iter().filter(|name| name.as_os_str() != BYTECODE_DIR);
+                    names.map(|name| path.join(name)).find(|child| !is_deleted(child))
+                }
+                _ => Some(path.clone()),
+            };
+            if let Some(lost) = lost {
+                return Err(Conflict::WouldLose(lost));
+            }
+            let is_replaced = entry.is_some() && current != FileState::Directory;
+            restoration.writes.push((write.clone(), current != FileState::Absent && !is_replaced));
+            restoration.files.extend(entry.cloned());
+        }
+        Ok(restoration)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = &TracedPath> {
+        self.writes.iter().map(|(write, _)| &write.path)
+    }
+
+    /// The files whose contents are needed.
+    pub fn files(&self) -> &[Entry] {
+        &self.files
+    }
+
+    /// Changes nothing outside `project`, whatever links it contains.
+    pub fn apply(self, source: &dyn BlobSource, project: &Path) -> Result<(), Error> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let project = project.canonicalize().map_err(|it| Error::storage("find", project, &it))?;
+        for (write, _) in self.writes.iter().rev().filter(|(_, is_in_the_way)| *is_in_the_way) {
+            let path = locate(&project, &write.path)?;
+            remove(&path).map_err(|error| Error::storage("remove", &path, &error))?;
+        }
+        if !self.files.is_empty() {
+            Unpacker::new(source, Existing::ReplaceFiles)
+                .unpack(&Tree::new(self.files)?, &project)?;
+        }
+        for (write, _) in &self.writes {
+            let path = locate(&project, &write.path)?;
+            let written = match &write.state {
+                FileState::Directory => fs::create_dir_all(&path),
+                FileState::Link(target) => fs::create_dir_all(path.parent().unwrap_or(&project))
+                    .and_then(|()| symlink(OsStr::from_bytes(target), &path)),
+                FileState::File { .. } if !path.is_symlink() => fs::set_permissions(
+                    &path,
+                    Permissions::from_mode(u32::from(write.mode) & 0o777),
+                ),
+                _ => Ok(()),
+            };
+            written.map_err(|error| Error::storage("write", &path, &error))?;
+        }
+        Ok(())
+    }
+}
+
+/// The place of a path in the canonical directory `project`. Fails if a link leads out of it.
+fn locate(project: &Path, path: &TracedPath) -> Result<PathBuf, Error> {
+    let location = project.join(path.as_path());
+    let nearest = location.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());
+    if nearest.is_some_and(|dir| dir.starts_with(project)) {
+        Ok(location)
+    } else {
+        Err(escapes_directory(path.as_path()))
+    }
+}
+
+/// Removes a file, a link, or a directory that holds at most bytecode.
+fn remove(path: &Path) -> io::Result<()> {
+    if !fs::symlink_metadata(path)?.is_dir() {
+        return fs::remove_file(path);
+    }
+    // If this fails, so does the removal of the directory.
+    let _ = fs::remove_dir_all(path.join(BYTECODE_DIR));
+    fs::remove_dir(path)
+}

@@ -1,0 +1,34 @@
+//! Observes which files a command reads and writes, and whether it uses the network.
+//!
+//! The tracer is a launcher: `BINARY __trace REPORT COMMAND…` runs the command under ptrace, with a
+//! seccomp filter that stops only the system calls that name a path or an address. It writes its
+//! report when the command has ended, and exits like the command. The worker then turns the report
+//! into observations with [`observe`].
+//!
+//! A traced program can announce what its system calls do not show, by looking up a path below
+//! `/dev/null/dagmar`. Without a tracer the lookup fails and has no effect.
+//!
+//! | path | meaning |
+//! |---|---|
+//! | `ignore` | the thread's next traced call is not an input |
+//! | `packages` | the thread's next listing only looks for package metadata |
+//! | `value/NAME` | the step has looked up this parameter |
+//! | `values` | the step has seen all parameters |
+//! | `module/SHA256/PATH` | the step has imported this source from the absolute `PATH` |
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod observe;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+pub use observe::{Layout, Observed, observe};
+
+/// The first argument that makes a program a tracer.
+pub const ARGUMENT: &str = "__trace";
+
+/// Runs the tracer. It must be the only thread of its process.
+pub fn main(_arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    ExitCode::FAILURE
+}
