@@ -18,9 +18,18 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod calls;
+mod filter;
+mod network;
 mod observe;
+mod paths;
+mod recorder;
+mod report;
+mod tracee;
+mod tracer;
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 pub use observe::{Layout, Observed, observe};
@@ -29,6 +38,22 @@ pub use observe::{Layout, Observed, observe};
 pub const ARGUMENT: &str = "__trace";
 
 /// Runs the tracer. It must be the only thread of its process.
-pub fn main(_arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    ExitCode::FAILURE
+pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let (Some(report_path), Some(program)) = (arguments.next(), arguments.next()) else {
+        eprintln!("`{ARGUMENT}` is for internal use and needs a report file and a command");
+        return ExitCode::from(2);
+    };
+    match tracer::run(&program, &arguments.collect::<Vec<_>>()) {
+        Ok((report, status)) => {
+            // The step's result is still valid. Without a report it is only not cached.
+            if let Err(error) = report.write(Path::new(&report_path)) {
+                eprintln!("dagmar: cannot write the step's trace: {error}");
+            }
+            tracer::exit_like(status)
+        }
+        Err(error) => {
+            eprintln!("dagmar: cannot start `{}`: {error}", program.display());
+            ExitCode::from(tracer::CANNOT_EXECUTE)
+        }
+    }
 }

@@ -1,9 +1,22 @@
-//! Turns the report of a tracer into the inputs and writes of a step.
+//! Turns the report of a tracer into the inputs and writes of a step (decision 0059).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_storage::trace::{Doubt, FileHashes, Input, Write};
+use dagmar_storage::hash_memo::FileStamp;
+use dagmar_storage::trace::{
+    BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, Observation, TracedPath,
+    Write, list_directory,
+};
+
+use crate::report::{Access, Found, Report, Seen};
+
+/// The starts of names that runtimes use for their own bookkeeping: Java's, in /tmp.
+const RUNTIME_FILES: [&str; 2] = ["hsperfdata_", ".java_pid"];
 
 /// The directories around a step. All paths are canonical.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +48,267 @@ pub struct Observed {
 
 /// Hashes the files of a report. Call it with the step's rights, before anything else changes its
 /// directory. A missing or damaged report becomes [`Doubt::NotTraced`].
-pub fn observe(_report: &Path, _layout: &Layout, _hashes: &FileHashes) -> Observed {
-    Observed::default()
+pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed {
+    let report = Report::read(report).unwrap_or_else(|error| Report {
+        gap: Some(format!("cannot read the tracer's report: {error}")),
+        ..Report::default()
+    });
+    let sockets = report.sockets.iter().filter(|path| !layout.is_private(path.as_path()));
+    let mut observed = Observed {
+        connections: report
+            .connections
+            .into_iter()
+            .chain(sockets.map(|it| it.to_string()))
+            .collect(),
+        doubts: report.gap.into_iter().map(Doubt::NotTraced).collect(),
+        values: report.values,
+        saw_all_values: report.saw_all_values,
+        ..Observed::default()
+    };
+    let mut accesses = BTreeMap::new();
+    for (path, access) in report.accesses {
+        if layout.is_private(path.as_path()) {
+            observed
+                .private_reads
+                .extend((access.seen == Seen::Content).then(|| path.as_path().into()));
+        } else if layout.counts(path.as_path(), &access) {
+            accesses.insert(path, access);
+        }
+    }
+    let mut observer = Observer { layout, accesses: &accesses, fresh: BTreeSet::new(), observed };
+    for (path, access) in &accesses {
+        match hashes.state(path.as_path()) {
+            Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
+            Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
+        }
+    }
+    let mut observed = observer.observed;
+    observed.inputs.sort();
+    observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
+    observed
+}
+
+impl Layout {
+    fn is_private(&self, path: &Path) -> bool {
+        let is_in_project = path.starts_with(&self.project);
+        let hides = |own: &PathBuf| !(is_in_project && self.project.starts_with(own));
+        self.private.iter().any(|own| path.starts_with(own) && hides(own))
+    }
+
+    fn counts(&self, path: &Path, access: &Access) -> bool {
+        let inside = path.strip_prefix(&self.project).ok();
+        let is_noise = |name: &OsStr| {
+            name == BYTECODE_DIR
+                || RUNTIME_FILES.iter().any(|it| name.as_bytes().starts_with(it.as_bytes()))
+        };
+        let is_state = self.state.as_ref().is_some_and(|state| {
+            path.starts_with(state) && !(inside.is_some() && self.project.starts_with(state))
+        });
+        // The directories above the step's own differ between attempts, and always exist.
+        let is_above = |own: &PathBuf| own.starts_with(path);
+        let is_implied = || {
+            access.listing.is_none()
+                && (is_above(&self.project)
+                    || inside.is_none() && self.private.iter().any(is_above))
+        };
+        let is_read = access.seen == Seen::Content && matches!(access.before, Found::File { .. });
+        !inside.unwrap_or(path).iter().any(is_noise) && (is_read || !is_state) && !is_implied()
+    }
+}
+
+/// A path after the step has ended.
+struct Current {
+    state: FileState,
+    metadata: Option<Metadata>,
+}
+
+impl Current {
+    fn is(&self, found: &Found) -> bool {
+        match (found, &self.state) {
+            (Found::File { stamp, .. }, _) => {
+                self.metadata.as_ref().map(FileStamp::of) == Some(*stamp)
+            }
+            (Found::Link(target), FileState::Link(current)) => target == current,
+            (Found::Absent, FileState::Absent)
+            | (Found::Directory, FileState::Directory)
+            | (Found::Special, FileState::Special)
+            | (Found::Unreadable, FileState::Unreadable) => true,
+            _ => false,
+        }
+    }
+}
+
+struct Observer<'a> {
+    layout: &'a Layout,
+    /// By absolute path.
+    accesses: &'a BTreeMap<TracedPath, Access>,
+    /// Directories that the step may have wanted to start with no content.
+    fresh: BTreeSet<&'a Path>,
+    observed: Observed,
+}
+
+impl<'a> Observer<'a> {
+    fn add(&mut self, path: &'a TracedPath, access: &Access, current: Current) {
+        if access.before == Found::Special && access.seen == Seen::Content && !access.is_owned() {
+            self.doubt(Doubt::ReadSpecialFile, path);
+        }
+        self.add_listing(path, access, &current);
+        match &access.after {
+            None => self.add_unmodified(path, access, current),
+            Some(after) if !current.is(after) => self.doubt(Doubt::ChangedWhileRunning, path),
+            // The step's attempt to change the path has failed, or was only the permission to.
+            Some(_)
+                if matches!(access.before, Found::File { .. }) && current.is(&access.before) =>
+            {
+                self.input(path, Observation::State(current.state));
+            }
+            Some(_) => self.add_modified(path, access, current),
+        }
+    }
+
+    fn add_unmodified(&mut self, path: &TracedPath, access: &Access, current: Current) {
+        if let Some(module) = access.module {
+            self.input(path, Observation::Module(module));
+        }
+        let is_covered =
+            access.listing.is_some() || access.module.is_some() && access.seen < Seen::Content;
+        if is_covered {
+            return;
+        }
+        if current.is(&access.before) {
+            self.input(path, Observation::State(current.state));
+        } else {
+            self.doubt(Doubt::ChangedWhileRunning, path);
+        }
+    }
+
+    fn add_modified(&mut self, path: &TracedPath, access: &Access, current: Current) {
+        let was_read = access.seen == Seen::Content || access.module.is_some();
+        let keeps_old_content = was_read || access.is_updated && !access.is_owned();
+        match &access.before {
+            Found::File { stamp, is_executable } if keeps_old_content => {
+                let (size, is_executable) = (stamp.size, *is_executable);
+                let old =
+                    access.hash_before.map(|hash| FileState::File { hash, size, is_executable });
+                old.iter().for_each(|old| self.input(path, Observation::State(old.clone())));
+                if old.as_ref() == Some(&current.state) {
+                    return;
+                }
+                if access.hash_before.is_none() || access.hash_before != current.state.hash() {
+                    self.doubt(Doubt::ModifiedInput, path);
+                }
+            }
+            // The step has followed or moved the link.
+            Found::Link(target) if was_read => {
+                self.input(path, Observation::State(FileState::Link(target.clone())));
+            }
+            Found::Absent => {
+                if access.is_updated {
+                    self.input(path, Observation::AbsentOrEmpty);
+                } else if let Some(own) =
+                    current.state.hash().filter(|_| access.seen > Seen::Nothing)
+                {
+                    self.input(path, Observation::AbsentOrOwn(own));
+                }
+                let is_temporary = access.is_replaced || access.is_updated;
+                if is_temporary && current.state == FileState::Absent {
+                    return;
+                }
+            }
+            _ => {}
+        }
+        if let FileState::Link(target) = &current.state
+            && self
+                .layout
+                .private
+                .iter()
+                .any(|own| Path::new(OsStr::from_bytes(target)).starts_with(own))
+        {
+            self.doubt(Doubt::UnrestorableWrite, path);
+        }
+        let mode = current.metadata.map_or(0, |metadata| metadata.mode() & 0o777) as u16;
+        self.observed.writes.push(Write { path: self.relative(path), state: current.state, mode });
+    }
+
+    fn add_listing(&mut self, path: &'a TracedPath, access: &Access, current: &Current) {
+        let (directory, is_directory) = (path.as_path(), current.state == FileState::Directory);
+        let is_new = access.before == Found::Absent && access.is_replaced;
+        // Had this directory existed, the step might have emptied it.
+        let is_fresh = is_new
+            && is_directory
+            && (access.seen > Seen::Nothing
+                || access.is_removed
+                || directory.parent().is_some_and(|parent| self.fresh.contains(parent)));
+        self.fresh.extend(is_fresh.then_some(directory));
+        let (filter, names) = match &access.listing {
+            _ if is_new && !is_directory => return,
+            Some((filter, names)) => (*filter, &names[..]),
+            None if is_fresh => (Default::default(), &[][..]),
+            None => return,
+        };
+        let now = list_directory(directory).unwrap_or_default();
+        let is_recreated = self.is_recreated(directory);
+        let may_be_absent = access.is_replaced || is_recreated;
+        let mut listing = Listing { filter, may_be_absent, ..Listing::default() };
+        let (mut kept, mut is_changed) = (Vec::new(), false);
+        for name in names.iter().chain(&now).collect::<BTreeSet<&EntryName>>() {
+            let (was_listed, exists) =
+                (names.binary_search(name).is_ok(), now.binary_search(name).is_ok());
+            match self.role_of(&path.join(name), exists) {
+                _ if !listing.counts(name) => {}
+                EntryRole::Own => listing.ignored.extend(exists.then(|| name.clone())),
+                EntryRole::Deleted if is_recreated => listing.ignored.push(name.clone()),
+                EntryRole::Deleted => kept.push(name.clone()),
+                EntryRole::Foreign => {
+                    is_changed |= was_listed != exists;
+                    kept.extend(was_listed.then(|| name.clone()));
+                }
+            }
+        }
+        // Without a listing the step has not seen what others have added meanwhile.
+        if is_changed && access.listing.is_some() {
+            self.doubt(Doubt::ChangedWhileRunning, path);
+        }
+        self.input(path, Observation::Listing(Listing { names: kept, ..listing }));
+    }
+
+    fn role_of(&self, entry: &TracedPath, exists: bool) -> EntryRole {
+        let path = entry.as_path();
+        match self.accesses.get(entry).filter(|access| access.is_mutated()) {
+            _ if self.layout.is_private(path) || self.layout.state.as_deref() == Some(path) => {
+                EntryRole::Own
+            }
+            Some(access) if access.before == Found::Absent || access.is_replaced && exists => {
+                EntryRole::Own
+            }
+            Some(access) if access.is_owned() && !exists => EntryRole::Deleted,
+            _ => EntryRole::Foreign,
+        }
+    }
+
+    /// Whether the step has removed this directory or one above it, and made it again.
+    fn is_recreated(&self, directory: &Path) -> bool {
+        let removed = directory.ancestors().map_while(|it| self.accesses.get(&TracedPath::new(it)));
+        removed.take_while(|access| access.is_removed).any(|it| it.after == Some(Found::Directory))
+    }
+
+    fn input(&mut self, path: &TracedPath, observed: Observation) {
+        self.observed.inputs.push(Input { path: self.relative(path), observed });
+    }
+
+    fn doubt(&mut self, doubt: fn(TracedPath) -> Doubt, path: &TracedPath) {
+        self.observed.doubts.push(doubt(self.relative(path)));
+    }
+
+    fn relative(&self, path: &TracedPath) -> TracedPath {
+        TracedPath::within(&self.layout.project, path.as_path())
+    }
+}
+
+/// What an entry of a listed directory is to the step.
+enum EntryRole {
+    /// An output, a temporary file, or one of Dagmar's.
+    Own,
+    Deleted,
+    Foreign,
 }

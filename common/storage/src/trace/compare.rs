@@ -88,6 +88,11 @@ impl Input {
     /// None if the view cannot tell.
     fn changes(&self, view: &dyn FileView, salt: Option<&Salt>) -> Option<Vec<Change>> {
         let Input { path, observed } = self;
+        let absent_or = |hash: Digest| {
+            let current = view.state(path)?;
+            let is_same = current == FileState::Absent || current.hash() == Some(hash);
+            Some((current, is_same))
+        };
         let (current, is_same) = match observed {
             Observation::Listing(listing) => return listing.changes(path, view),
             Observation::Module(hash) => {
@@ -95,12 +100,8 @@ impl Input {
                 let is_same = current.hash() == Some(*hash);
                 (current, is_same)
             }
-            Observation::AbsentOrEmpty => {
-                let current = view.state(path)?;
-                let is_same =
-                    current == FileState::Absent || current.hash() == Some(Digest::of(b""));
-                (current, is_same)
-            }
+            Observation::AbsentOrEmpty => absent_or(Digest::of(b""))?,
+            Observation::AbsentOrOwn(hash) => absent_or(*hash)?,
             Observation::State(recorded) => {
                 let current = view.state(path)?;
                 let is_same = recorded.matches(&current, salt)?;

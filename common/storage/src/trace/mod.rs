@@ -77,6 +77,9 @@ pub enum Observation {
     /// The step imported this source as a Python module of the project. It may have come from the
     /// run's snapshot instead of the disk.
     Module(Digest),
+    /// The step looked for the file in vain, and then wrote this content. Nothing shows that it
+    /// would replace any other.
+    AbsentOrOwn(Digest),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]

@@ -1,1 +1,125 @@
+use std::fs;
 
+use dagmar_common::data::{FileContent, FileLocation};
+use tempfile::TempDir;
+
+use super::*;
+use crate::BlobStore;
+use crate::tree::Entry;
+
+fn file(text: &str) -> FileState {
+    let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
+    FileState::File { hash, size, is_executable: false }
+}
+
+fn project(files: &[(&str, &str)]) -> TempDir {
+    let project = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        let path = project.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    project
+}
+
+fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<String> {
+    let (project, hashes) = (project(files), FileHashes::default());
+    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let input = Input { path: TracedPath::new(path), observed };
+    let comparison = Comparison::of([&input], &view, Some(&Salt([1; 32])));
+    assert_eq!(comparison.unknown, None);
+    comparison.changes.iter().map(Change::to_string).collect()
+}
+
+#[test]
+fn files_count_by_content() {
+    let read = || Observation::State(file("1"));
+    assert!(changes("a", read(), &[("a", "1")]).is_empty());
+    assert_eq!(changes("a", read(), &[("a", "2")]), ["a changed"]);
+    assert_eq!(changes("a", read(), &[]), ["a was removed"]);
+    assert_eq!(changes("a", Observation::State(FileState::Absent), &[("a", "")]), ["a was added"]);
+}
+
+#[test]
+fn credentials_count_by_their_salted_hash() {
+    let salted = FileState::Credential(Salt([1; 32]).hash(&Digest::of(b"1").0));
+    assert!(changes("a", Observation::State(salted.clone()), &[("a", "1")]).is_empty());
+    assert_eq!(changes("a", Observation::State(salted.clone()), &[("a", "2")]), ["a changed"]);
+    assert_eq!(salted.matches(&file("1"), None), None);
+}
+
+#[test]
+fn a_listing_names_new_and_missing_entries_but_not_the_own_ones() {
+    let names = |name: &str| vec![EntryName::new(name.as_ref(), false)];
+    let listing = Listing { names: names("a"), ignored: names("out"), ..Listing::default() };
+    let files = [("d/b", ""), ("d/out", ""), ("d/__pycache__/x", "")];
+    assert_eq!(
+        changes("d", Observation::Listing(listing), &files),
+        ["d/b was added", "d/a was removed"]
+    );
+}
+
+#[test]
+fn a_path_that_leaves_the_project_cannot_be_decoded() {
+    let decode = |path: &str| {
+        let mut bytes = Vec::new();
+        encoding::encode_into(&TracedPath::new(path), &mut bytes);
+        encoding::decode::<TracedPath>(&bytes).is_ok()
+    };
+    assert_eq!(
+        ["", "a/b", "/", "/a", "../a", "a/../..", "//a"].map(decode),
+        [true, true, true, true, false, false, false]
+    );
+}
+
+#[test]
+fn the_encoding_of_a_key_is_stable() {
+    let parts = [(KeyPart::Value("n".into()), Digest([7; 32]))].into();
+    let fields = [
+        &5_u64.to_le_bytes()[..],
+        b"value",
+        &1_u64.to_le_bytes(),
+        b"n",
+        &32_u64.to_le_bytes(),
+        &[7; 32],
+    ];
+    assert_eq!(
+        StepKey { parts, salt: Digest::default() }.digest(|_| true),
+        Digest::of(&fields.concat())
+    );
+}
+
+/// Restores a step that has deleted `old/` and written `out`, in a project with these files.
+fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
+    let (project, catalog, hashes) = (project(files), project(&[]), FileHashes::default());
+    let store = BlobStore::open(catalog.path()).unwrap();
+    let (mut writer, hash) = (store.writer().unwrap(), Digest::of(b"new"));
+    crate::tree::BlobSink::put_bytes(&mut writer, hash, b"new".to_vec()).unwrap();
+    writer.commit().unwrap();
+    let content = FileContent { hash, size: 3, is_executable: false, location: FileLocation::Blob };
+    let stored = Tree::new(vec![Entry::file("out", content)]).unwrap();
+    let writes = [("old", FileState::Absent), ("old/a", FileState::Absent), ("out", file("new"))];
+    let writes =
+        writes.map(|(path, state)| Write { path: TracedPath::new(path), state, mode: 0o600 });
+    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let is_held = |_: &TracedPath, hash| hash == Digest::of(b"held");
+    Restoration::plan((&writes, &stored), &view, None, &is_held)?
+        .apply(&store, project.path())
+        .unwrap();
+    Ok(project)
+}
+
+#[test]
+fn a_restoration_repeats_writes_and_deletions() {
+    let project = restore(&[("old/a", "held"), ("out", "held")]).unwrap();
+    assert_eq!(fs::read_to_string(project.path().join("out")).unwrap(), "new");
+    assert!(!project.path().join("old").exists());
+}
+
+#[test]
+fn a_restoration_loses_no_content() {
+    for path in ["out", "old/a", "old/b"] {
+        let conflict = restore(&[(path, "only here")]).unwrap_err();
+        assert_eq!(conflict, Conflict::WouldLose(TracedPath::new(path)));
+    }
+}

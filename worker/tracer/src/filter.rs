@@ -1,0 +1,84 @@
+//! The seccomp filter that stops a process at the traced calls, and lets all others pass.
+
+use std::io;
+use std::mem::offset_of;
+
+use libc::{BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
+
+use crate::calls::{self, Call};
+
+/// `AUDIT_ARCH_*` of this program. Calls of another ABI have other numbers.
+#[cfg(target_arch = "x86_64")]
+pub const ARCHITECTURE: u32 = 0xc000_003e;
+#[cfg(target_arch = "aarch64")]
+pub const ARCHITECTURE: u32 = 0xc000_00b7;
+/// No call has this one, so steps run but are never cached.
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+pub const ARCHITECTURE: u32 = 0;
+
+/// The calls of the x32 ABI have this bit.
+const X32_CALLS: u32 = 0x4000_0000;
+
+/// Installs the filter for this process and all that it starts. Without an attached tracer the
+/// traced calls then fail.
+pub fn install() -> io::Result<()> {
+    let mut instructions = program();
+    let program =
+        libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
+    // Kernels before 5.16 would otherwise slow the process with speculation mitigations.
+    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    let install = || {
+        // SAFETY: `program` points to `instructions`, which outlives the call.
+        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &program) }
+    };
+    // Only a privileged process can keep setuid programs working.
+    if install() != 0 {
+        rustix::thread::set_no_new_privs(true)?;
+        if install() != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+fn program() -> Vec<sock_filter> {
+    let [trace, allow] = [libc::SECCOMP_RET_TRACE, libc::SECCOMP_RET_ALLOW].map(finish);
+    let mut program = vec![
+        load(offset_of!(libc::seccomp_data, arch)),
+        jump(BPF_JEQ, ARCHITECTURE, [1, 0]),
+        trace,
+        load(offset_of!(libc::seccomp_data, nr)),
+        jump(BPF_JGE, X32_CALLS, [0, 1]),
+        trace,
+        // A ring opens files without system calls. Its users fall back to those.
+        jump(BPF_JEQ, libc::SYS_io_uring_setup as u32, [0, 1]),
+        finish(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
+    ];
+    for (number, call) in calls::all() {
+        let action = match call {
+            // `send` is `sendto` with an address of length 0, and must cost nothing.
+            Call::Connect { length, .. } => {
+                let low_half = offset_of!(libc::seccomp_data, args) + 8 * length;
+                vec![load(low_half), jump(BPF_JEQ, 0, [0, 1]), allow, trace]
+            }
+            _ => vec![trace],
+        };
+        program.push(jump(BPF_JEQ, number as u32, [0, action.len() as u8]));
+        program.extend(action);
+    }
+    program.push(allow);
+    program
+}
+
+fn load(offset: usize) -> sock_filter {
+    sock_filter { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset as u32 }
+}
+
+/// Skips `jt` instructions if the comparison holds, and `jf` if not.
+fn jump(comparison: u32, value: u32, [jt, jf]: [u8; 2]) -> sock_filter {
+    sock_filter { code: (BPF_JMP | comparison | BPF_K) as u16, jt, jf, k: value }
+}
+
+fn finish(action: u32) -> sock_filter {
+    sock_filter { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: action }
+}

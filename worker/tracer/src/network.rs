@@ -1,0 +1,139 @@
+//! Which connections leave a step. Its processes may talk to each other freely.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use crate::tracee::Tracee;
+
+/// Sockets of the C library: caches of users and hosts, and the system log.
+const SYSTEM_SOCKETS: [&str; 4] =
+    ["/run/nscd", "/var/run/nscd", "/run/systemd/userdb", "/run/systemd/journal"];
+/// More addresses add nothing to the reason why a step is not cached.
+const CONNECTIONS_MAX: usize = 100;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Address {
+    Internet(SocketAddr),
+    Path(PathBuf),
+    /// A Unix socket in the abstract namespace.
+    Abstract(Vec<u8>),
+    /// The kernel, or no address at all.
+    Local,
+    Other(u16),
+}
+
+#[derive(Default)]
+pub struct Network {
+    connections: BTreeSet<String>,
+    /// The inodes of the step's bound internet sockets.
+    bound: HashSet<u64>,
+    bound_abstract: HashSet<Vec<u8>>,
+    has_accepted: bool,
+    has_connected_to_itself: bool,
+}
+
+impl Address {
+    /// Parses a `struct sockaddr`.
+    pub fn parse(bytes: &[u8]) -> Option<Address> {
+        let (family, data) = bytes.split_first_chunk()?;
+        let (family, port) = (u16::from_ne_bytes(*family), || data.first_chunk().copied());
+        let port = || port().map(u16::from_be_bytes);
+        Some(match i32::from(family) {
+            libc::AF_INET => {
+                Address::Internet((Ipv4Addr::from(*data.get(2..)?.first_chunk()?), port()?).into())
+            }
+            libc::AF_INET6 => {
+                let ip = Ipv6Addr::from(*data.get(6..)?.first_chunk::<16>()?);
+                Address::Internet((ip.to_canonical(), port()?).into())
+            }
+            libc::AF_UNIX => match data.split_first()? {
+                (0, name) => Address::Abstract(name.to_vec()),
+                _ => Address::Path(OsStr::from_bytes(data.split(|byte| *byte == 0).next()?).into()),
+            },
+            libc::AF_UNSPEC | libc::AF_NETLINK | libc::AF_ALG => Address::Local,
+            _ => Address::Other(family),
+        })
+    }
+
+    pub fn is_system_socket(&self) -> bool {
+        matches!(self, Address::Path(path) if SYSTEM_SOCKETS.iter().any(|it| path.starts_with(it)))
+    }
+}
+
+impl Network {
+    pub fn bind(&mut self, thread: Tracee, socket: i32, address: Address) {
+        match address {
+            Address::Internet(_) => self.bound.extend(inode_of(thread, socket)),
+            Address::Abstract(name) => _ = self.bound_abstract.insert(name),
+            _ => {}
+        }
+    }
+
+    pub fn accept(&mut self, thread: Tracee, socket: i32) {
+        self.has_accepted |= inode_of(thread, socket).is_some_and(|it| self.bound.contains(&it));
+    }
+
+    /// Sockets with a path are files, and not handled here.
+    pub fn connect(&mut self, thread: Tracee, address: Address) {
+        let name = match address {
+            // The C library sorts addresses by connecting to them without sending anything.
+            Address::Internet(address) if address.port() == 0 => return,
+            Address::Internet(address) if self.is_own(thread, address) => {
+                self.has_connected_to_itself = true;
+                return;
+            }
+            Address::Internet(address) => address.to_string(),
+            Address::Abstract(name) if self.bound_abstract.contains(&name) => return,
+            Address::Abstract(name) => format!("@{}", name.escape_ascii()),
+            Address::Other(family) => format!("an address of family {family}"),
+            Address::Path(_) | Address::Local => return,
+        };
+        if self.connections.len() < CONNECTIONS_MAX {
+            self.connections.insert(name);
+        }
+    }
+
+    /// The kernel may have chosen the port, so only its tables know.
+    fn is_own(&self, thread: Tracee, address: SocketAddr) -> bool {
+        let port = format!(":{:04X}", address.port());
+        let is_own_socket = |line: &str| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            fields.get(1).is_some_and(|local| local.ends_with(&port))
+                && fields
+                    .get(9)
+                    .and_then(|it| it.parse().ok())
+                    .is_some_and(|it| self.bound.contains(&it))
+        };
+        let has_own_socket = |table: &str| {
+            fs::read_to_string(thread.proc_path(table))
+                .is_ok_and(|it| it.lines().any(is_own_socket))
+        };
+        let is_this_host =
+            || address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
+        !self.bound.is_empty()
+            && is_this_host()
+            && ["net/tcp", "net/tcp6", "net/udp", "net/udp6"].into_iter().any(has_own_socket)
+    }
+
+    pub fn finish(mut self) -> BTreeSet<String> {
+        if self.has_accepted && !self.has_connected_to_itself {
+            self.connections.insert("an incoming connection".to_owned());
+        }
+        self.connections
+    }
+}
+
+fn inode_of(thread: Tracee, socket: i32) -> Option<u64> {
+    thread
+        .descriptor(socket)
+        .ok()?
+        .to_str()?
+        .strip_prefix("socket:[")?
+        .strip_suffix(']')?
+        .parse()
+        .ok()
+}

@@ -1,0 +1,302 @@
+//! Decodes the system calls of stopped threads, and records their effects.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::ids::Digest;
+use dagmar_storage::trace::{ListingFilter, TracedPath};
+use libc::c_int;
+
+use crate::calls::{self, Call, Follow, OpenFlags, PathArgument};
+use crate::filter;
+use crate::network::{Address, Network};
+use crate::paths::{Paths, real_target};
+use crate::report::{Found, Report, Seen};
+use crate::tracee::Tracee;
+
+const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
+
+#[derive(Default)]
+pub struct Recorder {
+    paths: Paths,
+    network: Network,
+    hints: HashMap<Tracee, Hint>,
+    report: Report,
+    has_seen_call: bool,
+}
+
+/// What a thread has announced about a later call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hint {
+    IgnoreNextCall,
+    NextListingIsForPackages,
+}
+
+/// A thread that is about to make a call.
+#[derive(Clone, Copy)]
+struct Stop {
+    thread: Tracee,
+    arguments: [u64; 6],
+}
+
+impl Recorder {
+    pub fn on_call(&mut self, thread: Tracee) {
+        self.has_seen_call = true;
+        let recorded = thread.system_call().and_then(|call| {
+            match calls::by_number(call.number)
+                .filter(|_| call.architecture == filter::ARCHITECTURE)
+            {
+                Some(known) => self.record(known, Stop { thread, arguments: call.arguments }),
+                None => Err(io::Error::other("it was built for another architecture")),
+            }
+        });
+        self.check(recorded);
+    }
+
+    pub fn on_exec(&mut self, thread: Tracee) {
+        self.hints.remove(&thread);
+        let mapped = thread.mapped_files().map(|files| {
+            files
+                .into_iter()
+                .filter_map(real_target)
+                .for_each(|it| self.paths.see(&it, Seen::Content));
+        });
+        self.check(mapped);
+    }
+
+    pub fn on_exit(&mut self, thread: Tracee) {
+        self.hints.remove(&thread);
+    }
+
+    pub fn note_gap(&mut self, reason: String) {
+        self.report.gap.get_or_insert(reason);
+    }
+
+    pub fn finish(mut self) -> Report {
+        if !self.has_seen_call {
+            self.note_gap("this system does not allow seccomp filters".to_owned());
+        }
+        Report { accesses: self.paths.finish(), connections: self.network.finish(), ..self.report }
+    }
+
+    fn check(&mut self, result: io::Result<()>) {
+        let Err(error) = result else { return };
+        // With these errors the thread is gone, or the kernel refuses the call too.
+        let harmless = [libc::ESRCH, libc::ENOENT, libc::EFAULT, libc::ENAMETOOLONG];
+        if !error.raw_os_error().is_some_and(|errno| harmless.contains(&errno)) {
+            self.note_gap(format!("cannot observe one of its programs: {error}"));
+        }
+    }
+
+    fn record(&mut self, call: Call, stop: Stop) -> io::Result<()> {
+        let Stop { thread, arguments } = stop;
+        if self.take_hint(thread, Hint::IgnoreNextCall) {
+            return Ok(());
+        }
+        let socket = arguments[0] as c_int;
+        match call {
+            Call::Open(path, flags) => {
+                let flags = open_flags(stop, flags)?;
+                let is_exclusive = flags & libc::O_CREAT != 0 && flags & libc::O_EXCL != 0;
+                let follows = flags & libc::O_NOFOLLOW == 0 && !is_exclusive;
+                let path =
+                    if follows { path } else { PathArgument { follow: Follow::Never, ..path } };
+                self.on_path(stop, path, |paths, path| paths.open(thread, path, flags))?;
+            }
+            Call::LookUp(argument) => {
+                let path = stop.path(argument)?;
+                match path.as_os_str().as_bytes().strip_prefix(ANNOUNCEMENT_PREFIX) {
+                    Some(announcement) => self.announce(thread, announcement),
+                    // `fstat`, of a file that was recorded when it was opened.
+                    None if path.as_os_str().is_empty() => {}
+                    None => {
+                        let path = self.resolve(stop, argument, &path)?;
+                        path.inspect(|path| self.paths.see(path, Seen::Metadata));
+                    }
+                }
+            }
+            Call::Execute(path) => {
+                self.on_path(stop, path, |paths, it| paths.execute(thread, it))?
+            }
+            Call::List(path) => {
+                let is_for_packages = self.take_hint(thread, Hint::NextListingIsForPackages);
+                self.list(stop, path, is_for_packages)?;
+            }
+            Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
+            Call::Truncate(path) => self.on_path(stop, path, |paths, path| {
+                if arguments[1] == 0 && matches!(paths.found(path), Found::File { .. }) {
+                    paths.replace(thread, path);
+                } else {
+                    paths.update_existing(path);
+                }
+            })?,
+            Call::Create(path) => self.on_path(stop, path, |paths, it| paths.create(thread, it))?,
+            Call::MakeDirectory(path) => {
+                self.on_path(stop, path, |paths, path| paths.make_directory(thread, path))?;
+            }
+            Call::Remove(path) => self.on_path(stop, path, |paths, it| paths.remove(thread, it))?,
+            Call::Rename { from, to, flags } => {
+                let flags = flags.map_or(0, |index| arguments[index] as u32);
+                self.rename(stop, [from, to], flags)?;
+            }
+            Call::HardLink { from, to } => {
+                self.on_path(stop, from, |paths, path| {
+                    paths.see(path, Seen::Content);
+                    paths.update_existing(path);
+                })?;
+                self.on_path(stop, to, |paths, path| paths.create(thread, path))?;
+            }
+            Call::Bind => match stop.address(arguments[1], arguments[2])? {
+                Address::Path(path) => {
+                    let path = self.resolve_socket(thread, &path)?;
+                    path.inspect(|path| self.paths.create(thread, path));
+                }
+                address => self.network.bind(thread, socket, address),
+            },
+            Call::Accept => self.network.accept(thread, socket),
+            Call::Connect { address, length } => {
+                self.connect(thread, stop.address(arguments[address], arguments[length])?)?;
+            }
+            Call::SendMessage => {
+                let word = |index: u64| thread.read_word(arguments[1].wrapping_add(8 * index));
+                self.connect(thread, stop.address(word(0)?, word(1)?)?)?;
+            }
+            Call::Escape(name) => self.note_gap(format!("it has called `{name}`")),
+        }
+        Ok(())
+    }
+
+    fn take_hint(&mut self, thread: Tracee, hint: Hint) -> bool {
+        self.hints.get(&thread) == Some(&hint) && self.hints.remove(&thread).is_some()
+    }
+
+    fn announce(&mut self, thread: Tracee, announcement: &[u8]) {
+        if let Some(name) = announcement.strip_prefix(b"value/") {
+            self.report.values.insert(String::from_utf8_lossy(name).into_owned());
+        } else if let Some(module) = announcement.strip_prefix(b"module/") {
+            let (hash, path) = module.split_at(module.len().min(64));
+            let path =
+                self.paths.resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
+            let hash = str::from_utf8(hash).ok().and_then(Digest::from_hex);
+            let access = path.map(|path| self.paths.access(&path));
+            if let Some(access) = access.filter(|access| !access.is_owned()) {
+                access.module = hash;
+            }
+        } else {
+            match announcement {
+                b"ignore" => _ = self.hints.insert(thread, Hint::IgnoreNextCall),
+                b"packages" => _ = self.hints.insert(thread, Hint::NextListingIsForPackages),
+                b"values" => self.report.saw_all_values = true,
+                _ => {}
+            }
+        }
+    }
+
+    fn on_path(
+        &mut self,
+        stop: Stop,
+        argument: PathArgument,
+        record: impl FnOnce(&mut Paths, &Path),
+    ) -> io::Result<()> {
+        let path = self.resolve(stop, argument, &stop.path(argument)?)?;
+        path.inspect(|path| record(&mut self.paths, path));
+        Ok(())
+    }
+
+    fn resolve(
+        &mut self,
+        stop: Stop,
+        argument: PathArgument,
+        path: &Path,
+    ) -> io::Result<Option<PathBuf>> {
+        let descriptor =
+            argument.directory.map_or(libc::AT_FDCWD, |it| stop.arguments[it] as c_int);
+        let base =
+            if path.is_absolute() { "/".into() } else { stop.thread.descriptor(descriptor)? };
+        let follow = argument.follow.applies(&stop.arguments);
+        Ok(real_target(base).and_then(|base| self.paths.resolve(stop.thread, &base, path, follow)))
+    }
+
+    fn resolve_socket(&mut self, thread: Tracee, path: &Path) -> io::Result<Option<PathBuf>> {
+        Ok(self.paths.resolve(thread, &thread.descriptor(libc::AT_FDCWD)?, path, true))
+    }
+
+    /// A listing takes several calls, and only the first one, at offset 0, is announced.
+    fn list(
+        &mut self,
+        stop: Stop,
+        argument: PathArgument,
+        is_for_packages: bool,
+    ) -> io::Result<()> {
+        let Some(path) = self.resolve(stop, argument, Path::new(""))? else { return Ok(()) };
+        let was_for_packages =
+            matches!(self.paths.access(&path).listing, Some((ListingFilter::PackageMetadata, _)));
+        if is_for_packages {
+            self.paths.list(&path, ListingFilter::PackageMetadata);
+        } else if !was_for_packages || stop.thread.is_at_start(stop.arguments[0] as c_int)? {
+            self.paths.list(&path, ListingFilter::All);
+        }
+        Ok(())
+    }
+
+    fn rename(&mut self, stop: Stop, paths: [PathArgument; 2], flags: u32) -> io::Result<()> {
+        let [from, to] = paths.map(|it| self.resolve(stop, it, &stop.path(it)?));
+        let (Some(from), Some(to)) = (from?, to?) else { return Ok(()) };
+        if flags & libc::RENAME_NOREPLACE != 0 && self.paths.found(&to) != Found::Absent {
+            self.paths.see(&to, Seen::Metadata);
+        } else {
+            self.paths.rename(stop.thread, [&from, &to], flags & libc::RENAME_EXCHANGE != 0);
+        }
+        Ok(())
+    }
+
+    fn connect(&mut self, thread: Tracee, address: Address) -> io::Result<()> {
+        let Address::Path(path) = &address else {
+            self.network.connect(thread, address);
+            return Ok(());
+        };
+        if address.is_system_socket() {
+            return Ok(());
+        }
+        let Some(path) = self.resolve_socket(thread, path)? else { return Ok(()) };
+        if self.paths.found(&path) != Found::Special {
+            self.paths.see(&path, Seen::Metadata);
+        } else if !self.paths.access(&path).is_owned()
+            && !Address::Path(path.clone()).is_system_socket()
+        {
+            self.report.sockets.insert(TracedPath::new(path));
+        }
+        Ok(())
+    }
+}
+
+impl Stop {
+    /// Empty if the call refers to its descriptor.
+    fn path(self, argument: PathArgument) -> io::Result<PathBuf> {
+        match argument.path.map(|index| self.arguments[index]) {
+            None | Some(0) => Ok(PathBuf::new()),
+            Some(address) => self.thread.read_path(address),
+        }
+    }
+
+    fn address(self, address: u64, length: u64) -> io::Result<Address> {
+        if address == 0 {
+            return Ok(Address::Local);
+        }
+        let mut bytes = vec![0; (length as u32 as usize).min(size_of::<libc::sockaddr_storage>())];
+        self.thread.read_memory(address, &mut bytes)?;
+        Ok(Address::parse(&bytes).unwrap_or(Address::Local))
+    }
+}
+
+fn open_flags(stop: Stop, flags: OpenFlags) -> io::Result<c_int> {
+    Ok(match flags {
+        OpenFlags::Argument(index) => stop.arguments[index] as c_int,
+        OpenFlags::Struct(index) => stop.thread.read_word(stop.arguments[index])? as c_int,
+        #[cfg(target_arch = "x86_64")]
+        OpenFlags::Create => libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC,
+    })
+}

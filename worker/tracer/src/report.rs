@@ -1,0 +1,139 @@
+//! What a tracer hands to its worker. Files are identified by their metadata: the worker hashes
+//! them, because it remembers the hashes of all steps.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use bincode::{Decode, Encode};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::ids::Digest;
+use dagmar_storage::hash_memo::FileStamp;
+use dagmar_storage::regular_file;
+use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
+
+const VERSION: u16 = 1;
+const REPORT_BYTES_MAX: u64 = 1 << 30;
+
+#[derive(Debug, Default, Encode, Decode)]
+pub struct Report {
+    /// With absolute paths.
+    pub accesses: Vec<(TracedPath, Access)>,
+    pub connections: BTreeSet<String>,
+    /// The Unix sockets of other programs to which the step has connected.
+    pub sockets: BTreeSet<TracedPath>,
+    pub values: BTreeSet<String>,
+    pub saw_all_values: bool,
+    /// Why some calls were not observed.
+    pub gap: Option<String>,
+}
+
+/// Everything that a step did with one path.
+#[derive(Clone, Debug, Encode, Decode)]
+pub struct Access {
+    /// What was there when the step first named the path.
+    pub before: Found,
+    /// The hash of that file, if it was needed and the step was about to change it.
+    pub hash_before: Option<Digest>,
+    /// How much the step has learned about `before`.
+    pub seen: Seen,
+    /// The step may have changed the file while keeping some of it.
+    pub is_updated: bool,
+    /// The step has created the path, or discarded its content.
+    pub is_replaced: bool,
+    pub is_removed: bool,
+    /// What the step left, if it may have changed the path.
+    pub after: Option<Found>,
+    /// The entries at the time of the first listing.
+    pub listing: Option<(ListingFilter, Vec<EntryName>)>,
+    pub module: Option<Digest>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Seen {
+    Nothing,
+    Metadata,
+    Content,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Found {
+    Absent,
+    File { stamp: FileStamp, is_executable: bool },
+    Directory,
+    Link(Vec<u8>),
+    Special,
+    Unreadable,
+}
+
+impl Report {
+    pub fn write(&self, path: &Path) -> io::Result<()> {
+        let mut body = Vec::new();
+        encoding::encode_into(self, &mut body);
+        fs::write(path, envelope::seal(EnvelopeKind::TracerReport, VERSION, &body))
+    }
+
+    pub fn read(path: &Path) -> io::Result<Report> {
+        let bytes = regular_file::read(regular_file::open(path)?, REPORT_BYTES_MAX)?;
+        let opened = envelope::open(EnvelopeKind::TracerReport, VERSION, &bytes);
+        encoding::decode(opened.map_err(io::Error::other)?.1).map_err(io::Error::other)
+    }
+}
+
+impl Access {
+    pub fn new(before: Found) -> Access {
+        Access {
+            before,
+            hash_before: None,
+            seen: Seen::Nothing,
+            is_updated: false,
+            is_replaced: false,
+            is_removed: false,
+            after: None,
+            listing: None,
+            module: None,
+        }
+    }
+
+    /// Whether nothing of `before` is left, so that the step now only sees its own work.
+    pub fn is_owned(&self) -> bool {
+        self.is_replaced || self.is_removed
+    }
+
+    pub fn is_mutated(&self) -> bool {
+        self.is_owned() || self.is_updated
+    }
+
+    /// False for a directory that other paths only led through.
+    pub fn is_used(&self) -> bool {
+        self.seen != Seen::Nothing
+            || self.is_mutated()
+            || self.listing.is_some()
+            || self.module.is_some()
+    }
+}
+
+impl Found {
+    pub fn at(path: &Path) -> Found {
+        let found = fs::symlink_metadata(path).and_then(|metadata| {
+            Ok(if metadata.is_file() {
+                let is_executable = metadata.mode() & 0o100 != 0;
+                Found::File { stamp: FileStamp::of(&metadata), is_executable }
+            } else if metadata.is_dir() {
+                Found::Directory
+            } else if metadata.is_symlink() {
+                Found::Link(fs::read_link(path)?.into_os_string().into_vec())
+            } else {
+                Found::Special
+            })
+        });
+        found.unwrap_or_else(|error| match error.kind() {
+            ErrorKind::PermissionDenied => Found::Unreadable,
+            _ => Found::Absent,
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! A traced thread: ptrace requests, its memory, and its files in /proc.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+use std::{fs, io};
+
+use libc::{c_int, c_long, pid_t};
+
+const GET_SYSCALL_INFO: c_long = 0x420e;
+const LISTEN: c_long = 0x4208;
+const SEIZE: c_long = 0x4206;
+/// Reads of memory must not cross into a page that may not be mapped.
+const PAGE_BYTES: u64 = 4096;
+/// Most paths are shorter.
+const FIRST_READ_BYTES: u64 = 256;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Tracee(pub pid_t);
+
+/// `struct ptrace_syscall_info` at a seccomp stop.
+#[repr(C)]
+#[derive(Debug, Default)]
+pub struct SystemCall {
+    operation: [u8; 4],
+    pub architecture: u32,
+    instruction_pointer: u64,
+    stack_pointer: u64,
+    pub number: u64,
+    pub arguments: [u64; 6],
+    filter_data: u64,
+}
+
+impl Tracee {
+    /// Attaches to a process and all that it will start. They die with the tracer, because their
+    /// traced calls would fail without one.
+    pub fn seize(self) -> io::Result<()> {
+        let options = libc::PTRACE_O_TRACESECCOMP
+            | libc::PTRACE_O_TRACEFORK
+            | libc::PTRACE_O_TRACEVFORK
+            | libc::PTRACE_O_TRACECLONE
+            | libc::PTRACE_O_TRACEEXEC
+            | libc::PTRACE_O_EXITKILL;
+        // SAFETY: the request takes no pointer.
+        unsafe { self.request(SEIZE, 0, options as usize) }
+    }
+
+    /// Continues after a stop. `signal` is delivered unless it is 0.
+    pub fn resume(self, signal: c_int) {
+        // SAFETY: the request takes no pointer. It fails only if the thread has been killed.
+        let _ = unsafe { self.request(libc::PTRACE_CONT as c_long, 0, signal as usize) };
+    }
+
+    /// Leaves a thread stopped by job control, so that SIGCONT continues it.
+    pub fn keep_stopped(self) {
+        // SAFETY: as in `resume`.
+        let _ = unsafe { self.request(LISTEN, 0, 0) };
+    }
+
+    /// The call at which the filter has stopped the thread.
+    pub fn system_call(self) -> io::Result<SystemCall> {
+        let mut call = SystemCall::default();
+        // SAFETY: the kernel writes at most the given size, and all bit patterns are valid.
+        unsafe { self.request(GET_SYSCALL_INFO, size_of::<SystemCall>(), &raw mut call as usize) }?;
+        Ok(call)
+    }
+
+    /// A signal wakes a traced thread even if it is ignored, and calls such as `epoll_wait` then
+    /// fail with EINTR. This makes them fail only if a handler runs, as they do without a tracer.
+    #[cfg(target_arch = "x86_64")]
+    pub fn hide_interruption(self) {
+        const ERESTARTNOHAND: i64 = 514;
+        // SAFETY: the registers are integers, and both requests take a pointer to this type.
+        unsafe {
+            let mut registers: libc::user_regs_struct = std::mem::zeroed();
+            let read = self.request(libc::PTRACE_GETREGS as c_long, 0, &raw mut registers as usize);
+            let (call, result) = (registers.orig_rax as i64, registers.rax as i64);
+            // An interrupted `close` has released its descriptor.
+            if read.is_ok()
+                && call >= 0
+                && call != libc::SYS_close
+                && result == -i64::from(libc::EINTR)
+            {
+                registers.rax = -ERESTARTNOHAND as u64;
+                let _ =
+                    self.request(libc::PTRACE_SETREGS as c_long, 0, &raw const registers as usize);
+            }
+        }
+    }
+
+    /// Elsewhere the kernel has decided about the restart before the stop.
+    #[cfg(not(target_arch = "x86_64"))]
+    pub fn hide_interruption(self) {}
+
+    /// # Safety
+    ///
+    /// `data` must be valid as a pointer if the request treats it as one.
+    unsafe fn request(self, request: c_long, address: usize, data: usize) -> io::Result<()> {
+        // SAFETY: by the caller's guarantee.
+        let result =
+            unsafe { libc::syscall(libc::SYS_ptrace, request, self.0 as c_long, address, data) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    pub fn read_memory(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+        let remote = libc::iovec { iov_base: address as *mut _, iov_len: buffer.len() };
+        // SAFETY: only `local` is written, which is `buffer`.
+        match unsafe { libc::process_vm_readv(self.0, &local, 1, &remote, 1, 0) } {
+            ..0 => Err(io::Error::last_os_error()),
+            read if read as usize == buffer.len() => Ok(()),
+            _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+        }
+    }
+
+    pub fn read_word(self, address: u64) -> io::Result<u64> {
+        let mut bytes = [0; 8];
+        self.read_memory(address, &mut bytes).map(|()| u64::from_ne_bytes(bytes))
+    }
+
+    /// Reads a path that ends with NUL.
+    pub fn read_path(self, address: u64) -> io::Result<PathBuf> {
+        let mut bytes = Vec::new();
+        while bytes.len() < libc::PATH_MAX as usize {
+            let (start, position) = (bytes.len(), address.wrapping_add(bytes.len() as u64));
+            let length = FIRST_READ_BYTES.max(start as u64).min(PAGE_BYTES - position % PAGE_BYTES);
+            bytes.resize(start + length as usize, 0);
+            self.read_memory(position, &mut bytes[start..])?;
+            if let Some(end) = bytes[start..].iter().position(|byte| *byte == 0) {
+                bytes.truncate(start + end);
+                return Ok(OsString::from_vec(bytes).into());
+            }
+        }
+        Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
+    }
+
+    pub fn proc_path(self, name: &str) -> PathBuf {
+        format!("/proc/{}/{name}", self.0).into()
+    }
+
+    /// What a descriptor refers to, such as `/tmp/a` or `socket:[7]`. `AT_FDCWD` stands for the
+    /// working directory.
+    pub fn descriptor(self, descriptor: c_int) -> io::Result<PathBuf> {
+        let name = if descriptor == libc::AT_FDCWD { "cwd" } else { &format!("fd/{descriptor}") };
+        fs::read_link(self.proc_path(name))
+    }
+
+    /// Whether nothing has been read from a descriptor yet.
+    pub fn is_at_start(self, descriptor: c_int) -> io::Result<bool> {
+        let info = fs::read_to_string(self.proc_path(&format!("fdinfo/{descriptor}")))?;
+        Ok(info.lines().any(|line| line.split_whitespace().eq(["pos:", "0"])))
+    }
+
+    /// The number of bytes that the process and its ended children have read so far.
+    pub fn bytes_read(self) -> Option<u64> {
+        let counters = fs::read_to_string(self.proc_path("io")).ok()?;
+        counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
+    }
+
+    /// The files that the kernel has mapped for a new program: no call names the dynamic loader.
+    pub fn mapped_files(self) -> io::Result<Vec<PathBuf>> {
+        let maps = fs::read(self.proc_path("maps"))?;
+        let path = |line: &[u8]| {
+            let start = line.iter().position(|byte| *byte == b'/')?;
+            Some(PathBuf::from(std::ffi::OsStr::from_bytes(&line[start..])))
+        };
+        let mut paths: Vec<PathBuf> = maps.split(|byte| *byte == b'\n').filter_map(path).collect();
+        paths.dedup();
+        Ok(paths)
+    }
+}

@@ -1,0 +1,153 @@
+//! The tracer's process: starts the command, and handles the stops of its threads.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, ErrorKind, PipeReader, Read, Write};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitCode, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use dagmar_supervisor::limits::LINGER_US;
+use libc::c_int;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
+use crate::filter;
+use crate::recorder::Recorder;
+use crate::report::Report;
+use crate::tracee::Tracee;
+
+/// The exit codes of a shell for these cases.
+pub const CANNOT_EXECUTE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+const PTRACE_EVENT_STOP: c_int = 128;
+/// These reach the command too, because they are sent to the process group.
+const GROUP_SIGNALS: [c_int; 6] =
+    [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGUSR1, libc::SIGUSR2];
+/// How often the wait for the last processes is interrupted.
+const TICK_US: u64 = 25_000;
+
+static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
+
+/// Runs a command to its end. If it cannot be traced, it still runs, and the report says so.
+pub fn run(program: &OsStr, arguments: &[OsString]) -> io::Result<(Report, ExitStatus)> {
+    let (attached, mut notify) = io::pipe()?;
+    // SAFETY: this process has one thread, so the child can do anything.
+    let child = match unsafe { libc::fork() } {
+        ..0 => return Err(io::Error::last_os_error()),
+        0 => {
+            drop(notify);
+            execute(attached, program, arguments)
+        }
+        pid => Tracee(pid),
+    };
+    GROUP_SIGNALS.into_iter().chain([libc::SIGALRM]).for_each(catch);
+    let mut recorder = Recorder::default();
+    match child.seize() {
+        Ok(()) => notify.write_all(&[1])?,
+        Err(error) => recorder.note_gap(format!("ptrace is not available: {error}")),
+    }
+    drop(notify);
+    let status = follow(child, &mut recorder)?;
+    Ok((recorder.finish(), status))
+}
+
+fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) -> ! {
+    if attached.read_exact(&mut [0]).is_ok() {
+        // The tracer notices a failure, since it sees no call.
+        let _ = filter::install();
+    }
+    #[allow(clippy::disallowed_methods, reason = "the tracer already runs as the step's user")]
+    let error = Command::new(program).args(arguments).exec();
+    let (code, reason) = match error.kind() {
+        ErrorKind::NotFound => {
+            (NOT_FOUND, "program not found; check that it is installed and in PATH".to_owned())
+        }
+        ErrorKind::PermissionDenied => {
+            (CANNOT_EXECUTE, "not an executable file; try `chmod +x`".to_owned())
+        }
+        _ => (CANNOT_EXECUTE, error.to_string()),
+    };
+    eprintln!("cannot start `{}`: {reason}", program.display());
+    std::process::exit(code.into())
+}
+
+/// Handles stops until all processes have ended. Those that outlive the first one get as long as
+/// the supervisor would give them.
+fn follow(first: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
+    let mut ended: Option<(ExitStatus, Instant)> = None;
+    loop {
+        if let Some((status, at)) = ended
+            && at.elapsed() >= Duration::from_micros(LINGER_US)
+            && !IS_TERMINATING.load(Ordering::Relaxed)
+        {
+            return Ok(status);
+        }
+        let mut status = 0;
+        // SAFETY: `status` is a valid place for the result.
+        let thread = Tracee(unsafe { libc::waitpid(-1, &mut status, libc::__WALL) });
+        if thread.0 < 0 {
+            match (io::Error::last_os_error(), ended) {
+                (error, _) if error.kind() == ErrorKind::Interrupted => {}
+                (_, Some((status, _))) => return Ok(status),
+                (error, None) => return Err(error),
+            }
+        } else if libc::WIFSTOPPED(status) {
+            on_stop(thread, status, recorder);
+        } else if thread == first {
+            ended = Some((ExitStatus::from_raw(status), Instant::now()));
+            start_ticking();
+        } else {
+            recorder.on_exit(thread);
+        }
+    }
+}
+
+fn on_stop(thread: Tracee, status: c_int, recorder: &mut Recorder) {
+    match (status >> 16, libc::WSTOPSIG(status)) {
+        (libc::PTRACE_EVENT_SECCOMP, _) => recorder.on_call(thread),
+        (libc::PTRACE_EVENT_EXEC, _) => recorder.on_exec(thread),
+        (PTRACE_EVENT_STOP, signal) if signal != libc::SIGTRAP => return thread.keep_stopped(),
+        (0, signal) => {
+            thread.hide_interruption();
+            return thread.resume(signal);
+        }
+        _ => {}
+    }
+    thread.resume(0);
+}
+
+/// Ends this process with the exit code or the signal of the command.
+pub fn exit_like(status: ExitStatus) -> ExitCode {
+    let Some(signal) = status.signal() else {
+        return ExitCode::from(status.code().unwrap_or_default() as u8);
+    };
+    // A second core dump would replace that of the command.
+    let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+    // SAFETY: neither call takes a pointer.
+    unsafe {
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
+    ExitCode::from(128 + signal as u8)
+}
+
+/// Makes a signal interrupt `waitpid` instead of ending this process.
+fn catch(signal: c_int) {
+    extern "C" fn handle(signal: c_int) {
+        IS_TERMINATING.fetch_or(signal == libc::SIGTERM, Ordering::Relaxed);
+    }
+    // SAFETY: zeroes are an empty mask and no flags, and the handler only sets an atomic.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = handle as extern "C" fn(c_int) as usize;
+        libc::sigaction(signal, &action, std::ptr::null_mut());
+    }
+}
+
+fn start_ticking() {
+    let tick = libc::timeval { tv_sec: 0, tv_usec: TICK_US as _ };
+    let timer = libc::itimerval { it_interval: tick, it_value: tick };
+    // SAFETY: `timer` is valid for the call, and the old value is not requested.
+    unsafe { libc::syscall(libc::SYS_setitimer, libc::ITIMER_REAL, &timer, 0_usize) };
+}

@@ -1,0 +1,191 @@
+//! Traces real commands. This program is its own tracer, so it has its own `main`.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+
+use std::env;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitCode, Output};
+
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
+use dagmar_tracer::{Layout, Observed, observe};
+use libtest_mimic::{Arguments, Trial};
+
+/// A name, a script that prepares the project, the step, and what is observed in the project.
+const CASES: &[(&str, &str, &str, &str)] = &[
+    ("read_and_write", "echo 1 >a", "cat a >b", "a: file, wrote b"),
+    ("absent", "", "cat x/y/z || true", "x/y/z: absent"),
+    ("overwritten", "echo 1 >a; echo 2 >b", "cp a b", "a: file, wrote b"),
+    ("looked_up_then_written", "echo 1 >a", "cp a b", "a: file, b: absent or own, wrote b"),
+    ("truncated_by_descriptor", "echo 1 >a; echo 2 >b", "sort -o b a", "a: file, wrote b"),
+    ("temporary", "", "echo 1 >t; cat t; rm t", ""),
+    ("renamed_into_place", "echo 0 >b", "echo 1 >t; mv t b", "wrote b"),
+    ("renamed_directory", "", "mkdir t; echo 1 >t/a; mv t d", "wrote d, wrote d/a"),
+    ("moved_input", "echo 1 >a", "mv a b", "a: file, deleted a, wrote b, modified a"),
+    ("deleted", "echo 1 >a", "rm -f a b", "deleted a, deleted b"),
+    ("appended", "echo 1 >a", "echo 2 >>a", "a: file, wrote a, modified a"),
+    ("appended_to_nothing", "", "echo 2 >>a", "a: absent or empty, wrote a"),
+    ("edited", "echo 1 >a", "x=$(cat a); echo 2 >a", "a: file, wrote a, modified a"),
+    ("rewritten_equally", "echo 1 >a", "x=$(cat a); echo 1 >a", "a: file"),
+    ("opened_for_writing", "echo 1 >a", "cat <>a", "a: file"),
+    ("truncated_unread", "echo 1 >a", ": <>a; echo 2 >a", "wrote a"),
+    ("truncated_after_reading", "echo 1 >a", "cat <>a; echo 2 >a", "a: file, wrote a, modified a"),
+    ("made_executable", "echo : >a", "chmod +x a; ./a", "a: file, wrote a"),
+    ("links", "mkdir d; echo 1 >d/a; ln -s d l", "cat l/../l/a", "d/a: file, l: link"),
+    ("proc_aliases", "echo 1 >a", "cat /proc/self/cwd/a /dev/stdin", "a: file"),
+    ("listing", "mkdir d; touch d/a d/b", ": >d/out; echo d/*", "d: [a b], wrote d/out"),
+    ("emptied", "mkdir d; touch d/a", "echo d/*; rm d/a", "d: [a], deleted d/a"),
+    (
+        "recreated",
+        "mkdir d; touch d/a",
+        "rm -r d; mkdir d; : >d/b",
+        "d: [], wrote d, deleted d/a, wrote d/b",
+    ),
+    ("maybe_recreated", "", "test -d d || mkdir d", "d: [], wrote d"),
+    ("shared_directory", "", "mkdir -p d; : >d/a", "wrote d, wrote d/a"),
+    ("interpreter", "cp /bin/sh i; echo '#!./i' >s; chmod +x s", "./s", "i: file, s: file"),
+    ("named_pipe", "mkfifo p", ": <>p", "p: special, special p"),
+    ("own_pipe", "", "mkfifo p; echo 1 >p & cat p; rm p", ""),
+    ("background", "", "(echo 1 >a) & wait", "wrote a"),
+    ("bytecode", "mkdir __pycache__", ": >__pycache__/a.pyc; echo *", ".: []"),
+    ("private_files", "mkdir own; touch own/a", "cat own/a >own/b; echo *", ".: []"),
+];
+
+/// Python programs, and the connections that leave them.
+const CONNECTIONS: &[(&str, &str, &[&str])] = &[
+    ("refused", "socket().connect_ex(('127.0.0.1', 1))", &["127.0.0.1:1"]),
+    ("datagram", "socket(type=SOCK_DGRAM).sendto(b'', ('127.0.0.1', 9))", &["127.0.0.1:9"]),
+    (
+        "message",
+        "socket(type=SOCK_DGRAM).sendmsg([b''], [], 0, ('127.0.0.1', 9))",
+        &["127.0.0.1:9"],
+    ),
+    (
+        "own_port",
+        "s = create_server(('127.0.0.1', 0)); create_connection(s.getsockname()); s.accept()",
+        &[],
+    ),
+    ("own_path", "s = socket(AF_UNIX); s.bind('s'); s.listen(); socket(AF_UNIX).connect('s')", &[]),
+    ("absent_path", "socket(AF_UNIX).connect_ex('s')", &[]),
+];
+
+fn main() -> ExitCode {
+    let mut arguments = env::args_os().skip(1);
+    if arguments.next().is_some_and(|first| first == dagmar_tracer::ARGUMENT) {
+        return dagmar_tracer::main(arguments);
+    }
+    let files = CASES.iter().map(|(name, setup, step, expected)| {
+        test(name, move || {
+            let (observed, output) = trace(setup, &["sh", "-ec", step]);
+            assert!(output.status.success(), "{output:?}");
+            assert_eq!(summary(&observed), *expected);
+        })
+    });
+    let network = CONNECTIONS.iter().map(|(name, program, expected)| {
+        test(name, move || {
+            let (observed, _) = python(&format!("from socket import *; {program}"));
+            assert_eq!(observed.connections, *expected);
+        })
+    });
+    let others = [
+        test("the_exit_status_is_that_of_the_command", the_exit_status_is_that_of_the_command),
+        test("signals_disturb_no_call", signals_disturb_no_call),
+        test("announcements_are_recorded", announcements_are_recorded),
+        test("a_process_that_lingers_is_ended", a_process_that_lingers_is_ended),
+    ];
+    let tests = files.chain(network).chain(others).collect();
+    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
+}
+
+fn the_exit_status_is_that_of_the_command() {
+    assert_eq!(trace("", &["sh", "-c", "exit 3"]).1.status.code(), Some(3));
+    assert_eq!(trace("", &["sh", "-c", "kill -TERM $$"]).1.status.signal(), Some(15));
+    assert_eq!(trace("", &["no-such-program"]).1.status.code(), Some(127));
+}
+
+fn signals_disturb_no_call() {
+    let program = "
+import os, signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+assert all(os.access('/bin/sh', os.F_OK) for _ in range(5000))
+signal.setitimer(signal.ITIMER_REAL, 0)";
+    python(program);
+}
+
+fn announcements_are_recorded() {
+    let program = "
+import os
+def announce(text): os.access('/dev/null/dagmar/' + text, os.F_OK)
+announce('value/n')
+announce('ignore'); os.access('ignored', os.F_OK); os.access('counted', os.F_OK)
+announce('packages'); os.listdir('d')
+os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
+    let (observed, _) = trace("mkdir d d/a.dist-info; touch d/m.py", &["python3", "-Ic", program]);
+    assert_eq!(summary(&observed), "counted: absent, d: [a.dist-info], d/m.py: module");
+    assert_eq!(Vec::from_iter(observed.values), ["n"]);
+}
+
+/// `output` returns only when no process holds the pipes any more.
+fn a_process_that_lingers_is_ended() {
+    assert!(trace("", &["sh", "-c", "sleep 100000 &"]).1.status.success());
+}
+
+fn test(name: &str, run: impl FnOnce() + Send + 'static) -> Trial {
+    Trial::test(name, move || {
+        run();
+        Ok(())
+    })
+}
+
+fn python(program: &str) -> (Observed, Output) {
+    let (observed, output) = trace("", &["python3", "-Ic", program]);
+    assert!(output.status.success(), "{output:?}");
+    (observed, output)
+}
+
+fn trace(setup: &str, command: &[&str]) -> (Observed, Output) {
+    let temp = tempfile::tempdir().unwrap();
+    let root = temp.path().canonicalize().unwrap();
+    let (project, report) = (root.join("project"), root.join("report"));
+    std::fs::create_dir(&project).unwrap();
+    assert!(
+        Command::new("sh").args(["-ec", setup]).current_dir(&project).status().unwrap().success()
+    );
+    let mut tracer = Command::new(env::current_exe().unwrap());
+    tracer.arg(dagmar_tracer::ARGUMENT).arg(&report).args(command).current_dir(&project);
+    // A shim in PATH would search the project for its settings.
+    let output =
+        tracer.env("PATH", format!("/usr/bin:/bin:{}", env::var("PATH").unwrap())).output();
+    let layout = Layout { private: vec![project.join("own")], project, state: None };
+    (observe(&report, &layout, &FileHashes::default()), output.unwrap())
+}
+
+fn summary(observed: &Observed) -> String {
+    use dagmar_storage::trace::Doubt;
+    let input = |Input { path, observed }: &Input| {
+        let kind = match observed {
+            Observation::State(FileState::File { .. }) => "file".to_owned(),
+            Observation::State(FileState::Link(_)) => "link".to_owned(),
+            Observation::State(state) => format!("{state:?}").to_lowercase(),
+            Observation::AbsentOrEmpty => "absent or empty".to_owned(),
+            Observation::AbsentOrOwn(_) => "absent or own".to_owned(),
+            Observation::Module(_) => "module".to_owned(),
+            Observation::Listing(listing) => {
+                let names = listing.names.iter().map(|it| it.as_os_str().to_str().unwrap());
+                format!("[{}]", names.collect::<Vec<_>>().join(" "))
+            }
+        };
+        format!("{path}: {kind}")
+    };
+    let inputs = observed.inputs.iter().filter(|input| input.path.is_in_project()).map(input);
+    let writes = observed.writes.iter().map(|write| match write.state {
+        FileState::Absent => format!("deleted {}", write.path),
+        _ => format!("wrote {}", write.path),
+    });
+    let doubts = observed.doubts.iter().map(|doubt| match doubt {
+        Doubt::ModifiedInput(path) => format!("modified {path}"),
+        Doubt::ReadSpecialFile(path) => format!("special {path}"),
+        other => other.to_string(),
+    });
+    inputs.chain(writes).chain(doubts).collect::<Vec<_>>().join(", ")
+}
