@@ -79,6 +79,12 @@ pub fn export(
     let workflow = exporter(engine).export(request);
     let workflow =
         workflow.map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
+    if decoded.tasks.iter().any(|task| task.cache.is_some()) {
+        let engine = engine.name();
+        session.notices().info(format!(
+            "`cache` has no effect on {engine}: its steps are traced, and always run"
+        ));
+    }
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);

@@ -14,12 +14,14 @@ use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
+use dagmar_runs::step_trace;
 use dagmar_standalone::signals;
 use serde_json::json;
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, VerbosityArguments};
+use crate::render::cache_report::CacheReport;
 use crate::render::failed_items::FailedItems;
 use crate::render::failure_report::Failures;
 use crate::render::progress::ProgressView;
@@ -116,8 +118,13 @@ pub fn wait(
     let mut display = ProgressDisplay::new(session, run);
     show(&mut display, options, None, deadline)?;
     let summary = session.service.summary(run)?;
-    let completion =
-        CompletedRun { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
+    let completion = CompletedRun {
+        summary,
+        has_output: true,
+        ran_in_place: false,
+        may_use_cache: true,
+        warnings: Vec::new(),
+    };
     report_end(session, completion, options, display.has_listed_failures)
 }
 
@@ -276,7 +283,7 @@ fn report_end(
     options: FollowOptions,
     has_listed_failures: bool,
 ) -> CommandResult {
-    let CompletedRun { summary, has_output, ran_in_place, warnings } = completion;
+    let CompletedRun { summary, has_output, ran_in_place, may_use_cache, warnings } = completion;
     let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
     let printed = match options.format {
@@ -290,11 +297,13 @@ fn report_end(
     };
     if !is_quiet {
         let (mut failures, mut unstored) = (Failures::default(), UnstoredFiles::default());
-        if summary.counts.failed > 0 || !ran_in_place {
+        let mut cache = CacheReport::default();
+        if summary.counts.failed > 0 || !ran_in_place || may_use_cache {
             for entry in session.service.run_log(run)?.entries {
                 let entry = entry?;
                 failures.push(&entry);
                 unstored.push(&entry);
+                cache.push(&entry);
             }
         }
         let retry = retry_hint(run, summary.status, failures.first_unknown_step());
@@ -303,7 +312,11 @@ fn report_end(
         }
         let failures = failures.lines(run.as_str(), &session.err);
         let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
-        for line in unstored.lines().into_iter().chain(failures).chain(show).chain(retry) {
+        // Without a trace, the advice is only less specific.
+        let cache = cache.lines(run, |blob| step_trace::download(&*session.service, blob).ok());
+        for line in
+            cache.into_iter().chain(unstored.lines()).chain(failures).chain(show).chain(retry)
+        {
             session.hint(&line);
         }
     }

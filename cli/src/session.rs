@@ -58,6 +58,14 @@ impl RunTarget {
         RunTarget { run, path: None, attempt: None }
     }
 
+    /// The dot path of the step, which `option` of `command` requires.
+    pub fn required_step(&self, command: &str, option: &str) -> Result<&str, Error> {
+        self.path.as_deref().ok_or_else(|| {
+            Error::new(Code::Usage, format!("{option} requires a step"))
+                .with_help(format!("dagmar {command} {option} {}/STEP", self.run))
+        })
+    }
+
     pub fn filter(&self) -> StepFilter {
         StepFilter::new(self.path.clone(), self.attempt)
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
+use crate::cache_status::CacheStatus;
 use crate::data::{FileContent, FileLocation, TreeRef, is_plain_path};
 use crate::ids::{Digest, RunId};
 use crate::lease::{OutputSource, OutputValue};
@@ -25,8 +26,8 @@ const TREE_SEPARATOR: &str = "//";
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
-    let status = serde_json::json!({ "from": format_step_reference(run, step) });
-    (OutputKind::CacheStatus.key(""), Value::from_json(&status))
+    let output = CacheStatus::Hit { from: format_step_reference(run, step) }.to_output();
+    (output.key, output.value)
 }
 
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];

@@ -24,15 +24,48 @@ pub enum CacheStatus {
 }
 
 impl CacheStatus {
-    pub fn to_output(&self) -> OutputValue {
-        let json = match self {
+    /// The form in outputs and in the run log.
+    pub fn to_json(&self) -> serde_json::Value {
+        match self {
             CacheStatus::Hit { from } => json!({ "from": from }),
             CacheStatus::Miss { since, reasons, not_stored } => {
                 json!({ "since": since, "reasons": reasons, "not_stored": not_stored })
             }
-        };
+        }
+    }
+
+    pub fn to_output(&self) -> OutputValue {
         let key = OutputKind::CacheStatus.key("");
-        OutputValue { key, value: Value::from_json(&json), source: OutputSource::File }
+        OutputValue { key, value: Value::from_json(&self.to_json()), source: OutputSource::File }
+    }
+
+    pub fn is_hit(&self) -> bool {
+        matches!(self, CacheStatus::Hit { .. })
+    }
+
+    /// Whether these are the outputs of a cache hit.
+    pub fn is_hit_in(outputs: &[(impl AsRef<str>, Value)]) -> bool {
+        CacheStatus::find(outputs).is_some_and(|status| status.is_hit())
+    }
+
+    /// A summary, and its details.
+    pub fn explain(&self) -> (String, Vec<String>) {
+        match self {
+            CacheStatus::Hit { from } => {
+                (format!("cache hit: reused the result of {from}"), Vec::new())
+            }
+            CacheStatus::Miss { since, reasons, not_stored } => {
+                let summary = match since {
+                    Some(since) => format!("cache miss: cannot reuse the result of {since}"),
+                    None if reasons.is_empty() => {
+                        "cache miss: no earlier run has a result for this step".to_owned()
+                    }
+                    None => "cache miss".to_owned(),
+                };
+                let not_stored = not_stored.iter().map(|reason| format!("not stored: {reason}"));
+                (summary, reasons.iter().cloned().chain(not_stored).collect())
+            }
+        }
     }
 
     /// The status among the outputs of a step.

@@ -59,6 +59,10 @@ pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 /// All variables in the `env` of a step; more is rejected by the compiler.
 pub const ENV_BYTES_MAX: usize = 256 << 10;
+/// The entries of `ignore_env` for one step; more are rejected by the compiler.
+pub const IGNORED_VARIABLES_MAX: usize = 256;
+/// One entry of `ignore_env`; a longer one is rejected by the compiler.
+pub const IGNORED_VARIABLE_BYTES_MAX: usize = 255;
 /// The name of a container image with its digest; a longer one is rejected by the compiler.
 pub const IMAGE_BYTES_MAX: usize = 512;
 /// Longer names of steps are rejected by the compiler.

@@ -33,7 +33,6 @@ steps:
     command: steps.load
     mutex: warehouse
     retry: {max_attempts: 3, backoff: 10s}
-    reads: [sql/schema.sql, sql/load.sql]
     catalog: {get: [out/orders.csv]}
 
   check:
@@ -42,7 +41,6 @@ steps:
     command_type: python
     command: steps.check
     mutex: warehouse
-    reads: [sql/check.sql]
 
   transform:
     description: Update the reporting tables.
@@ -51,7 +49,6 @@ steps:
     command: steps.transform
     mutex: warehouse
     retry: {max_attempts: 3, backoff: 10s}
-    reads: [sql/orders.sql, sql/daily_revenue.sql]
     catalog: {put: [out/daily_revenue.csv]}
 
   alert:

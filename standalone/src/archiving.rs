@@ -38,6 +38,7 @@ pub fn archive(
         &run_log.record,
     )?);
     let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
+    let may_use_cache = graph.has_cached_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     let delivered = run_sinks::deliver(project, live.run());
@@ -63,6 +64,7 @@ pub fn archive(
         summary,
         has_output,
         ran_in_place,
+        may_use_cache,
         warnings: warnings.into_iter().flatten().collect(),
     })
 }

@@ -17,6 +17,7 @@ const STATUS_STYLES = {
   ATTEMPT_STATUS_SUCCEEDED: ["done", "✓", "done"],
   ATTEMPT_STATUS_FAILED: ["failed", "✗", "failed"],
   ATTEMPT_STATUS_CANCELLED: ["cancelled", "⊘", "cancelled"],
+  CACHED: ["done", "✓", "cached"],
   INTERRUPTED: ["cancelled", "⏸", "interrupted"],
   ATTEMPT_STATUS_LOST: ["failed", "✗", "worker lost"],
   ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "outcome unknown"],

@@ -280,7 +280,8 @@ function Row({ runId, row, depth, scale, isOpen, isSelected, toggle }) {
         <a href=${routeUrl("run", runId, row.path)} aria-current=${isSelected ? "true" : null}>
           ${row.label ? `${name}: ${row.label}` : name}</a>
       </div>
-      <div class="status-cell"><${Status} status=${row.status} />
+      <div class="status-cell">
+        <${Status} status=${row.isCached ? "CACHED" : row.status} />
         <span class="number">${elapsed === undefined ? "" : formatDuration(elapsed)}</span></div>
       <div class="lane">${bars(row, scale).map((bar) => html`<${Bar} ...${bar} scale=${scale} />`)}
       </div>

@@ -17,6 +17,7 @@ pub mod resources;
 pub mod run_as;
 pub mod stages;
 pub mod supervisor;
+pub mod tracer_check;
 pub mod trial_records;
 mod untrusted_files;
 

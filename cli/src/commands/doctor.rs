@@ -40,6 +40,7 @@ pub fn execute(session: &Session, cluster: Option<&Client>, output: OutputFormat
         ("runs", runs(session)),
         ("open files", open_files()),
         ("python", python()),
+        ("tracing", dagmar_worker::tracer_check::check().map(|()| "available".to_owned())),
     ];
     checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
     let is_healthy = checks.iter().all(|(_, check)| check.is_ok());

@@ -4,14 +4,18 @@ use std::io::IsTerminal;
 
 use clap::Args;
 use crossbeam_channel::select;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
+use dagmar_common::graph::is_inside;
 use dagmar_common::record::watch::LogQuery;
+use dagmar_runs::steps::for_each_step;
 use dagmar_standalone::signals;
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::follow::detach_hint;
-use crate::render::step_output::{OutputPrinter, OutputStyle};
+use crate::render::step_output::{OutputPrinter, OutputStyle, ReplayedOutput, replay_notice};
+use crate::render::text::step_name;
 use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
@@ -51,7 +55,9 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         has_timestamps: arguments.timestamps,
         is_terminal: std::io::stdout().is_terminal(),
     };
-    let mut printer = OutputPrinter::new(stdout(), style);
+    // Output can be readable even if the run log is not.
+    let replayed = replayed_output(session, &target).unwrap_or_default();
+    let mut printer = OutputPrinter::new(stdout(), style).with_replayed(replayed.clone());
     loop {
         select! {
             recv(chunks) -> chunk => match chunk {
@@ -75,8 +81,31 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     printer.finish()?;
     if !has_output {
         check_exists(session, &target)?;
+    } else if arguments.follow {
+        // A hit is recorded only after its output.
+        let recorded = replayed_output(session, &target).unwrap_or_default();
+        for ((path, _), from) in recorded.iter().filter(|(key, _)| !replayed.contains_key(key)) {
+            session.hint(&format!("note: {}: {}", step_name(path), replay_notice(from)));
+        }
     }
     Ok(Exit::Success)
+}
+
+/// The cache hits among the selected steps.
+fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutput, Error> {
+    let (run_log, mut replayed) = (session.service.run_log(&target.run)?, ReplayedOutput::new());
+    if !run_log.decode_graph()?.has_cached_tasks() {
+        return Ok(replayed);
+    }
+    for_each_step(run_log.entries, |step| {
+        if target.path.as_ref().is_none_or(|path| is_inside(&step.path, path))
+            && let Some(CacheStatus::Hit { from }) = CacheStatus::find(&step.outputs)
+        {
+            replayed.insert((step.path.clone(), step.last_attempt()), from);
+        }
+        Ok(())
+    })?;
+    Ok(replayed)
 }
 
 /// Fails if the run has no such step or attempt.

@@ -73,6 +73,10 @@ pub struct RunArguments {
     /// stored as artifacts
     #[arg(long)]
     pub isolated: bool,
+    /// Record which files each step reads and writes, as `trace: true` does. Also applies to
+    /// retries of the run
+    #[arg(long, conflicts_with = "debug")]
+    pub trace: bool,
     /// Submit the run and let it continue in the background
     #[arg(long)]
     pub detach: bool,
@@ -106,6 +110,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
             (source, Some(recorded))
         }
     };
+    let source = PipelineSource { is_traced: arguments.trace, ..source };
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
     if builder.needs_export(&pipeline) && !arguments.dry_run {
         return export(session, &source, &pipeline, None, None, arguments.output);

@@ -7,17 +7,22 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{RunLogEntry, RunState, RunSummary, display};
+use dagmar_common::step_path::format_step_reference;
 use dagmar_daemon::clock;
+use dagmar_runs::step_trace;
+use dagmar_runs::steps::find_step;
+use dagmar_storage::trace::Trace;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
+use crate::render;
 use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
 use crate::render::text::escaped;
-use crate::session::{RunTarget, Session, print_lines};
+use crate::session::{RunTarget, Session, print_json, print_lines};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -27,6 +32,12 @@ pub struct ShowArguments {
     /// RUN or RUN/STEP, where RUN is an ID, a unique prefix, @latest, @failed or an exported file
     #[arg(add = crate::completion::runs())]
     pub run: String,
+    /// Show what a traced step read and wrote
+    #[arg(long)]
+    pub trace: bool,
+    /// With --trace, list all paths and variables
+    #[arg(short, long, requires = "trace")]
+    pub verbose: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
@@ -34,6 +45,9 @@ pub struct ShowArguments {
 
 pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
+    if arguments.trace {
+        return show_trace(session, &target, arguments);
+    }
     if arguments.output == OutputFormat::Json {
         session.print_run_log(&target)?;
         return Ok(Exit::Success);
@@ -47,6 +61,27 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
         lines => lines?,
     };
     print_lines(lines)?;
+    Ok(Exit::Success)
+}
+
+fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) -> CommandResult {
+    let path = target.required_step("show", "--trace")?;
+    let step = find_step(session.service.run_log(&target.run)?, path)?;
+    let name = escaped(&format_step_reference(&target.run, path));
+    if target.attempt.is_some_and(|attempt| attempt != step.last_attempt()) {
+        let error = Error::new(Code::NotFound, "only the last attempt of a step keeps its trace");
+        return Err(error.with_help(format!("dagmar show {} --trace", shell_quote(&name))).into());
+    }
+    let blob = Trace::named_in(&step.outputs).ok_or_else(|| {
+        Error::new(Code::NotFound, format!("{name} has no trace"))
+            .with_detail("a task has one once it has finished with `cache: true` or `trace: true`")
+            .with_help("dagmar run --trace    traces all steps")
+    })?;
+    let trace = step_trace::download(&*session.service, blob)?;
+    match arguments.output {
+        OutputFormat::Json => print_json(&render::trace::json(&trace))?,
+        OutputFormat::Table => print_lines(render::trace::lines(&trace, arguments.verbose))?,
+    }
     Ok(Exit::Success)
 }
 

@@ -4,17 +4,18 @@ use std::io::Write;
 
 use clap::Args;
 use dagmar_api::no_such_step;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::output::OutputKind;
-use dagmar_common::record::RunState;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::graph::NodeKind;
+use dagmar_common::record::json::StepIndex;
+use dagmar_common::record::{NodeStatus, RunState};
 use dagmar_common::step_path::format_step_path;
-use dagmar_runs::steps::for_each_step;
+use dagmar_runs::steps::find_step;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
-use crate::session::{RunTarget, Session, stdout};
+use crate::session::{RunTarget, Session, print_json, print_lines, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct WhyArguments {
@@ -32,7 +33,7 @@ pub struct WhyArguments {
 pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
     if arguments.cache {
-        return explain_cache(session, &target);
+        return explain_cache(session, &target, arguments.output);
     }
     let reasons = session.service.explain(&target.run, target.path.as_deref())?;
     if reasons.is_empty()
@@ -72,54 +73,38 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     Ok(Exit::Success)
 }
 
-/// Explains a cache hit or miss.
-fn explain_cache(session: &Session, target: &RunTarget) -> CommandResult {
-    let Some(path) = &target.path else {
-        let message = "--cache requires a step";
-        let error = Error::new(Code::Usage, message);
-        return Err(error.with_help(format!("dagmar why --cache {}/STEP", target.run)).into());
+fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) -> CommandResult {
+    let path = target.required_step("why", "--cache")?;
+    let run_log = session.service.run_log(&target.run)?;
+    let graph = run_log.decode_graph()?;
+    let step = find_step(run_log, path)?;
+    let status = CacheStatus::find(&step.outputs);
+    let without_status = || {
+        let task = match StepIndex::of(&graph).kind(path) {
+            Some(NodeKind::Task(task)) => graph.task(task),
+            _ => return "not cached: only tasks are cached; name a step inside this one",
+        };
+        match step.status {
+            _ if task.cache.is_none() => "not cached: the step does not set `cache: true`",
+            NodeStatus::Succeeded => "cache not used: the step ran without a lookup",
+            _ => "not cached: the step has not succeeded",
+        }
     };
-    let mut outputs = None;
-    for_each_step(session.service.run_log(&target.run)?.entries, |step| {
-        if *step.path == **path {
-            outputs = Some(step.outputs);
-        }
-        Ok(())
-    })?;
-    let outputs = outputs.ok_or_else(|| no_such_step(&target.run, path))?;
-    let status = outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name));
-    let status = status.map(|(_, status)| status.to_json()).unwrap_or_default();
-    let mut out = stdout();
-    let step = format!("{}/{}", target.run, step_name(path));
-
-    let text = |key: &str| escaped(status[key].as_str().unwrap_or_default());
-    match (&status, status["changed"].as_array()) {
-        (serde_json::Value::Null, _) => {
-            writeln!(
-                out,
-                "{step}  not cached: the step does not set `cache: true`, or has not succeeded"
-            )?;
-        }
-        _ if status["from"].is_string() => {
-            writeln!(out, "{step}  cache hit: reused the result of {}", text("from"))?;
-        }
-        (_, None) => {
-            writeln!(out, "{step}  cache miss: no earlier run has a result for this step")?
-        }
-        (_, Some(changed)) if changed.is_empty() => {
-            writeln!(
-                out,
-                "{step}  cache miss: the artifacts of {} no longer exist",
-                text("since")
-            )?;
-        }
-        (_, Some(changed)) => {
-            writeln!(out, "{step}  cache miss: inputs changed since {}", text("since"))?;
-            for name in changed.iter().filter_map(|name| name.as_str()) {
-                writeln!(out, "  {}", escaped(name))?;
-            }
-        }
+    let (summary, details) = match &status {
+        Some(status) => status.explain(),
+        None => (without_status().to_owned(), Vec::new()),
+    };
+    if output == OutputFormat::Json {
+        print_json(&serde_json::json!({
+            "run_id": target.run.as_str(),
+            "path": format_step_path(path),
+            "sentence": summary,
+            "cache": status.as_ref().map(CacheStatus::to_json),
+        }))?;
+    } else {
+        let summary = format!("{}/{}  {}", target.run, step_name(path), escaped(&summary));
+        let details = details.iter().map(|detail| format!("  {}", escaped(detail)));
+        print_lines(std::iter::once(summary).chain(details))?;
     }
-    out.flush()?;
     Ok(Exit::Success)
 }

@@ -40,6 +40,9 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         if let Some(duration) = display::format_attempt_duration(ended.status, ended.duration) {
             line += &format!(" dur={duration}");
         }
+        if ended.is_cached {
+            line += " cached=true";
+        }
         if !step.status.has_ended() {
             line += &format!(" next={}", step.attempt.max(ended.number + 1));
         }
@@ -120,6 +123,7 @@ mod tests {
             reason: Some(ExitReason::Code(1)),
             duration: Span::from_millis(204),
             last_line: "ValueError: \"row\u{1b}[2J\" 2\n".into(),
+            is_cached: false,
         })
     }
 

@@ -119,6 +119,7 @@ mod tests {
                 reason: Some(ExitReason::Code(1)),
                 duration: Span::from_millis(204),
                 last_line: "ValueError: \u{1b}[2J\n".into(),
+                is_cached: false,
             }),
             reason: "".into(),
             item: "3".into(),

@@ -1,6 +1,7 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
 mod artifacts;
+pub mod cache_report;
 pub mod catalog;
 pub mod coordinators;
 pub mod diff;
@@ -21,6 +22,7 @@ pub mod step_output;
 mod table;
 pub mod tail;
 pub mod text;
+pub mod trace;
 pub mod unstored_files;
 pub mod upload;
 pub mod workers;

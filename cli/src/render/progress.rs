@@ -269,6 +269,9 @@ fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
     if step.counts.failed > 0 && step.reason.is_empty() {
         details.push(format!("{} failed", step.counts.failed));
     }
+    if step.is_cached {
+        details.push("cached".to_owned());
+    }
     if step.attempt > 1 {
         details.push(format!("attempt {}", step.attempt));
     }

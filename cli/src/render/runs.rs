@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::context::Submitter;
 use dagmar_common::data::DataRef;
 use dagmar_common::record::json::StepIndex;
@@ -18,7 +19,7 @@ use dagmar_common::value::Value;
 use super::Screen;
 use super::artifacts::Files;
 use super::map_items::{Items, ROWS_PER_STEP, item_wildcard_name};
-use super::screen::{INTERRUPTED, StatusMark, mark_of_node, mark_of_run};
+use super::screen::{CACHED, INTERRUPTED, StatusMark, mark_of_node, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate, truncate_middle};
 
@@ -155,6 +156,7 @@ impl StepTable {
         self.files.push(node, path);
         let mark = match node.status {
             NodeStatus::Leased if self.run_state == RunState::Interrupted => INTERRUPTED,
+            NodeStatus::Succeeded if CacheStatus::is_hit_in(&node.outputs) => CACHED,
             status => mark_of_node(status),
         };
         let priority = match node.status {
@@ -241,7 +243,13 @@ impl StepRow {
             count => format!("lost {count} times"),
         };
         let missing = last.map(display::missing_output).unwrap_or_default();
-        let mut causes = vec![cause, lost, missing];
+        let not_stored = match CacheStatus::find(&node.outputs) {
+            Some(CacheStatus::Miss { not_stored: Some(reason), .. }) => {
+                format!("not cached: {}", escaped(&reason))
+            }
+            _ => String::new(),
+        };
+        let mut causes = vec![cause, lost, missing, not_stored];
         causes.retain(|cause| !cause.is_empty());
         let cause = causes.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);

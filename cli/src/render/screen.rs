@@ -131,6 +131,7 @@ const fn mark(
 }
 
 const DONE: StatusMark = mark("✓", "ok", "done", Some(AnsiColor::Green));
+pub const CACHED: StatusMark = mark("✓", "ok", "cached", Some(AnsiColor::Green));
 const FAILED: StatusMark = mark("✗", "FAIL", "failed", Some(AnsiColor::Red));
 const CANCELLED: StatusMark = mark("⊘", "canc", "cancelled", Some(AnsiColor::Yellow));
 const RUNNING: StatusMark = mark("●", "run", "running", Some(AnsiColor::Blue));

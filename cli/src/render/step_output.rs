@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use dagmar_common::record::display;
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogStream};
@@ -27,6 +28,9 @@ pub struct OutputStyle {
     pub is_terminal: bool,
 }
 
+/// For cache hits, by dot path and attempt: the step whose output they replay.
+pub type ReplayedOutput = BTreeMap<(Arc<str>, u32), String>;
+
 /// Prints fragments of output as they arrive.
 pub struct OutputPrinter<W> {
     out: W,
@@ -35,6 +39,8 @@ pub struct OutputPrinter<W> {
     partial: BTreeMap<(String, LogStream), PartialLine>,
     /// Incomplete characters at the end of raw output.
     incomplete: BTreeMap<LogStream, Vec<u8>>,
+    /// The cache hits that have not been announced yet.
+    replayed: ReplayedOutput,
 }
 
 #[derive(Default)]
@@ -48,23 +54,39 @@ struct PartialLine {
 
 impl<W: Write> OutputPrinter<W> {
     pub fn new(out: W, style: OutputStyle) -> Self {
-        OutputPrinter { out, style, partial: BTreeMap::new(), incomplete: BTreeMap::new() }
+        OutputPrinter {
+            out,
+            style,
+            partial: BTreeMap::new(),
+            incomplete: BTreeMap::new(),
+            replayed: BTreeMap::new(),
+        }
+    }
+
+    /// Announces the output of these attempts as cached.
+    pub fn with_replayed(self, replayed: ReplayedOutput) -> Self {
+        OutputPrinter { replayed, ..self }
     }
 
     /// Prints one chunk. Gaps in raw output are reported to `warn`, so that the output stays
     /// unchanged.
     pub fn print(&mut self, fragment: &LogFragment, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
         let name = self.name(fragment);
+        if !fragment.bytes.is_empty()
+            && let Some(from) = self.replayed.remove(&(fragment.path.clone(), fragment.attempt))
+        {
+            self.announce(fragment, "note", &replay_notice(&from), warn)?;
+        }
         if fragment.omitted_bytes > 0 {
             self.end_line(&name, fragment.stream)?;
             let omitted = display::format_bytes(fragment.omitted_bytes);
-            self.warn(fragment, &format!("{omitted} of output omitted"), warn)?;
+            self.announce(fragment, "warning", &format!("{omitted} of output omitted"), warn)?;
         }
         if let Some(end) = &fragment.end {
             self.end_line(&name, LogStream::Stdout)?;
             self.end_line(&name, LogStream::Stderr)?;
             return match missing(end) {
-                Some(missing) => self.warn(fragment, &missing, warn),
+                Some(missing) => self.announce(fragment, "warning", &missing, warn),
                 None => Ok(()),
             };
         }
@@ -139,15 +161,17 @@ impl<W: Write> OutputPrinter<W> {
         write!(self.out, "{separator} ")
     }
 
-    fn warn(
+    /// Prints a message from Dagmar about the output of a step.
+    fn announce(
         &mut self,
         fragment: &LogFragment,
+        severity: &str,
         text: &str,
         warn: &mut dyn FnMut(&str),
     ) -> io::Result<()> {
         if self.is_selected(fragment) {
             self.out.flush()?;
-            warn(&format!("warning: {}: {text}", step_and_attempt(fragment)));
+            warn(&format!("{severity}: {}: {text}", step_and_attempt(fragment)));
             return Ok(());
         }
         self.print_prefix(&self.name(fragment), fragment.at, WARNING)?;
@@ -170,6 +194,10 @@ impl<W: Write> OutputPrinter<W> {
             _ => Ok(()),
         }
     }
+}
+
+pub fn replay_notice(from: &str) -> String {
+    format!("cached output of {}", escaped(from))
 }
 
 /// The step's name, with the number of the attempt unless it is the first.

@@ -88,6 +88,8 @@ pub struct CompletedRun {
     pub has_output: bool,
     /// Whether steps ran in the working tree, and not in copies of it.
     pub ran_in_place: bool,
+    /// False if no step has `cache`, which saves a report from reading the run log.
+    pub may_use_cache: bool,
     /// Failures that did not affect the result, such as an unreachable run sink.
     pub warnings: Vec<String>,
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_common::graph::{CacheDefaults, Graph, SecretSource};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
@@ -12,13 +12,14 @@ use crate::finish;
 use crate::source::Source;
 
 /// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
-/// pipeline. The other arguments are inherited from the run's configuration. Only the first error
-/// is returned.
+/// pipeline. The other arguments are inherited from the run's pipeline and configuration. Only the
+/// first error is returned.
 pub fn compile_section(
     value: &Value,
     secrets: SecretSource,
     data_folder: Option<String>,
     executor: Option<Plugin>,
+    cache_defaults: CacheDefaults,
 ) -> Result<Graph, String> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
@@ -27,6 +28,7 @@ pub fn compile_section(
     report.configuration =
         Arc::new(Configuration::for_dynamic_section(secrets, data_folder, executor));
     report.is_dynamic = true;
+    report.cache_defaults = cache_defaults;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(describe_first_error(&compiled.diagnostics));
@@ -66,7 +68,15 @@ mod tests {
     #[test]
     fn a_dynamic_section_inherits_the_secret_source() {
         let source = SecretSource::Dotenv { file: "prod.env".to_owned() };
-        let compiled = |text: &str| compile_section(&Value::text(text), source.clone(), None, None);
+        let compiled = |text: &str| {
+            compile_section(
+                &Value::text(text),
+                source.clone(),
+                None,
+                None,
+                CacheDefaults::default(),
+            )
+        };
         let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");
         let graph = graph.unwrap();
         assert_eq!(graph.tasks[0].secrets.source, source);

@@ -35,7 +35,7 @@ pub use configuration::{
     read_configuration,
 };
 pub use convert::{Conversion, ConversionNote, convert};
-use dagmar_common::graph::{Graph, LocalCapacity};
+use dagmar_common::graph::{CacheDefaults, Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::schedule::Schedule;
@@ -84,8 +84,19 @@ pub fn compile_file(
     capacity: Option<LocalCapacity>,
     configuration: Arc<Configuration>,
 ) -> Compilation {
+    compile_file_with(path, text, capacity, configuration, CacheDefaults::default())
+}
+
+fn compile_file_with(
+    path: &str,
+    text: &str,
+    capacity: Option<LocalCapacity>,
+    configuration: Arc<Configuration>,
+    cache_defaults: CacheDefaults,
+) -> Compilation {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
+    report.cache_defaults = cache_defaults;
     report.capacity = capacity;
     report.configuration = configuration;
     report.files = Some(nested_pipelines::FileStack::of(path));

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::Graph;
+use dagmar_common::graph::{CacheDefaults, Graph};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_DEPTH_MAX;
 
@@ -38,7 +38,11 @@ impl FileStack {
 }
 
 /// Compiles the file that `dag_definition` names.
-pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Graph> {
+pub(crate) fn compile(
+    name: Spanned<&str>,
+    cache_defaults: &CacheDefaults,
+    report: &mut Report<'_>,
+) -> Option<Graph> {
     let Some(mut files) = report.files.clone() else {
         let message = "nested pipeline files are not supported here";
         let help = "submit the pipeline with `dagmar run`, which reads nested files";
@@ -70,6 +74,7 @@ pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Gr
     let mut nested = Report::new(&source);
     nested.capacity = report.capacity.clone();
     nested.files = Some(files);
+    nested.cache_defaults = cache_defaults.clone();
     nested.configuration = report.configuration.clone();
     nested.step_budget = report.step_budget;
     let compiled = crate::compile_into(&source, &mut nested);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dagmar_common::context::RunContext;
-use dagmar_common::graph::{self, LocalCapacity};
+use dagmar_common::graph::{self, CacheDefaults, CompositeMode, Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::parameter;
 use dagmar_common::schedule::Schedule;
@@ -14,7 +14,7 @@ use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
 use crate::{
-    Configuration, Diagnostics, ParameterSources, compile_file, graph_file, initial_values,
+    Configuration, Diagnostics, ParameterSources, compile_file_with, graph_file, initial_values,
     read_configuration, read_file,
 };
 
@@ -37,6 +37,8 @@ pub struct PipelineSource {
     pub configuration: ConfigurationSource,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
     pub is_graph_only: bool,
+    /// `run --trace`: whether `trace` is on unless the pipeline or a step turns it off.
+    pub is_traced: bool,
 }
 
 /// The configuration files of a run.
@@ -91,11 +93,17 @@ impl PipelineSource {
         let (configuration, diagnostics) = (Arc::new(configuration), diagnostics.merge(found));
         let Some((name, text)) = text else { return Err(diagnostics) };
         let (digest, compiled) = match precompiled {
-            Some(file) => (file.digest, file.into_compiled()),
-            None => (
-                Digest::of(text.as_bytes()),
-                compile_file(&name, &text, capacity, configuration.clone()),
-            ),
+            Some(file) => {
+                let (digest, mut compiled) = (file.digest, file.into_compiled());
+                compiled.graph.iter_mut().filter(|_| self.is_traced).for_each(trace_all_tasks);
+                (digest, compiled)
+            }
+            None => {
+                let defaults = CacheDefaults { cache: None, trace: self.is_traced };
+                let compiled =
+                    compile_file_with(&name, &text, capacity, configuration.clone(), defaults);
+                (Digest::of(text.as_bytes()), compiled)
+            }
         };
 
         let sources = ParameterSources {
@@ -124,6 +132,7 @@ impl PipelineSource {
             configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
             explicit_parameters: self.explicit_parameters().into_iter().map(Into::into).collect(),
             data_paths: self.data_paths.clone(),
+            is_traced: self.is_traced,
             ..configuration.run_context()
         };
         Ok(CompiledPipeline {
@@ -158,6 +167,16 @@ impl ConfigurationSource {
         let files = self.files.iter().filter_map(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = read_configuration(&Vec::from_iter(files), &self.variables);
         (configuration, diagnostics.merge(found))
+    }
+}
+
+/// A compiled graph no longer shows which steps have opted out of tracing.
+fn trace_all_tasks(graph: &mut Graph) {
+    graph.tasks.iter_mut().for_each(|task| task.trace = true);
+    for composite in &mut graph.composites {
+        if let CompositeMode::Dynamic { cache_defaults, .. } = &mut composite.mode {
+            cache_defaults.trace = true;
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The cache settings of a task.
 
+use super::Graph;
+use crate::limits::{IGNORED_VARIABLE_BYTES_MAX, IGNORED_VARIABLES_MAX, TIME_LIMIT_MAX};
 use crate::time::Span;
 
 /// `cache: true` is the default value.
@@ -13,8 +15,61 @@ pub struct CachePolicy {
     pub ttl: Option<Span>,
 }
 
+/// The values of `cache` and `trace` that tasks inherit from their pipeline.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CacheDefaults {
+    pub cache: Option<CachePolicy>,
+    pub trace: bool,
+}
+
+impl Graph {
+    pub fn has_cached_tasks(&self) -> bool {
+        self.tasks.iter().any(|task| task.cache.is_some())
+    }
+}
+
 impl CachePolicy {
     pub fn allows_network(&self) -> bool {
         self.ignores_network || self.ttl.is_some()
+    }
+
+    /// Whether this is a valid entry of `ignore_env`.
+    pub fn is_variable_pattern(pattern: &str) -> bool {
+        (1..=IGNORED_VARIABLE_BYTES_MAX).contains(&pattern.len()) && !pattern.contains(['=', '\0'])
+    }
+
+    pub(super) fn verify(&self) -> Result<(), &'static str> {
+        let patterns = &self.ignored_variables;
+        if patterns.len() > IGNORED_VARIABLES_MAX
+            || !patterns.is_sorted_by(|pattern, next| pattern < next)
+            || !patterns.iter().all(|pattern| CachePolicy::is_variable_pattern(pattern))
+        {
+            return Err("the entries of `ignore_env` are invalid, unsorted or too many");
+        }
+        if self.ttl.is_some_and(|ttl| ttl == Span(0) || ttl > TIME_LIMIT_MAX) {
+            return Err("the `ttl` of the cache is out of range");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_policy_must_be_canonical_and_bounded() {
+        let ignoring = |patterns: &[&str]| CachePolicy {
+            ignored_variables: patterns.iter().map(ToString::to_string).collect(),
+            ..CachePolicy::default()
+        };
+        assert_eq!(ignoring(&["A", "CI_*"]).verify(), Ok(()));
+        let long = "A".repeat(IGNORED_VARIABLE_BYTES_MAX + 1);
+        for patterns in [&["B", "A"][..], &["A", "A"], &[""], &["A=1"], &[&long]] {
+            assert!(ignoring(patterns).verify().is_err(), "{patterns:?}");
+        }
+        let ignored_variables = (0..=IGNORED_VARIABLES_MAX).map(|it| format!("V{it:04}")).collect();
+        assert!(CachePolicy { ignored_variables, ..ignoring(&[]) }.verify().is_err());
+        assert!(CachePolicy { ttl: Some(Span(0)), ..ignoring(&[]) }.verify().is_err());
     }
 }

@@ -7,10 +7,11 @@ use super::condition::condition_to_wire;
 use super::invariants::VerifyError;
 use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 use super::{
-    Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
-    Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,
-    Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section, Shell,
-    StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
+    Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection,
+    ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
+    ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, Resources, Return,
+    ReturnKind, Section, Shell, StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment,
+    secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -227,11 +228,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         requires: task.placement.requires.iter().cloned().map(variable_to_wire).collect(),
         priority: task.placement.priority,
         secrets: secrets::to_wire(&task.secrets),
-        cache: task.cache.as_ref().map(|cache| wire::CachePolicy {
-            ignore_env: cache.ignored_variables.clone(),
-            ignore_network: cache.ignores_network,
-            ttl_micros: cache.ttl.map(|ttl| ttl.0),
-        }),
+        cache: task.cache.as_ref().map(cache_to_wire),
         varies: task.varies.clone(),
         keep: task.keep.clone(),
         trace: task.trace,
@@ -375,11 +372,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         returns: message.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,
         catalog: message.catalog.map_or_else(|| Ok(Catalog::default()), catalog_from_wire)?,
         secrets: message.secrets.map(secrets::from_wire).transpose()?.unwrap_or_default(),
-        cache: message.cache.map(|cache| super::CachePolicy {
-            ignored_variables: cache.ignore_env,
-            ignores_network: cache.ignore_network,
-            ttl: cache.ttl_micros.map(Span),
-        }),
+        cache: message.cache.map(cache_from_wire),
         varies: message.varies,
         keep: message.keep,
         trace: message.trace,
@@ -483,6 +476,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             data_folder,
             secrets,
             executor,
+            cache_defaults,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
             parameter: parameter.clone(),
@@ -491,6 +485,8 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             data_folder: data_folder.clone(),
             executor: executor.as_ref().map(ToString::to_string),
             secrets: secrets::source_to_wire(secrets),
+            cache: cache_defaults.cache.as_ref().map(cache_to_wire),
+            trace: cache_defaults.trace,
         }),
         CompositeMode::Conditional { parameter, branches, has_default } => {
             Mode::Conditional(wire::Conditional {
@@ -509,6 +505,22 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
         }
     };
     wire::Composite { mode: Some(mode), fail_fast: composite.fail_fast }
+}
+
+fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {
+    wire::CachePolicy {
+        ignore_env: cache.ignored_variables.clone(),
+        ignore_network: cache.ignores_network,
+        ttl_micros: cache.ttl.map(|ttl| ttl.0),
+    }
+}
+
+fn cache_from_wire(message: wire::CachePolicy) -> CachePolicy {
+    CachePolicy {
+        ignored_variables: message.ignore_env,
+        ignores_network: message.ignore_network,
+        ttl: message.ttl_micros.map(Span),
+    }
 }
 
 pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite, DecodeError> {
@@ -530,6 +542,10 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         Some(Mode::Dynamic(dynamic)) => CompositeMode::Dynamic {
             parameter: dynamic.parameter,
             data_folder: dynamic.data_folder,
+            cache_defaults: CacheDefaults {
+                cache: dynamic.cache.map(cache_from_wire),
+                trace: dynamic.trace,
+            },
             executor: dynamic.executor.map(plugin_from_wire).transpose()?,
             secrets: {
                 let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;

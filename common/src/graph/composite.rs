@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::{FailureAllowance, MapItems, SecretSource, StepArgument};
+use super::{CacheDefaults, FailureAllowance, MapItems, SecretSource, StepArgument};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
 
@@ -43,6 +43,7 @@ pub enum CompositeMode {
         /// Where the secrets of the section are looked up.
         secrets: SecretSource,
         executor: Option<Plugin>,
+        cache_defaults: CacheDefaults,
         sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use thiserror::Error;
 
 use super::{
-    Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction, Secrets,
-    Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
+    CachePolicy, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
+    Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -130,7 +130,10 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
             parameters.extend(allowance.iter().map(|allowance| allowance.failures_as.as_str()));
         }
         CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
-            if let CompositeMode::Dynamic { parameter, secrets: source, .. } = &composite.mode {
+            if let CompositeMode::Dynamic { parameter, secrets: source, cache_defaults, .. } =
+                &composite.mode
+            {
+                cache_defaults.cache.iter().try_for_each(CachePolicy::verify)?;
                 secrets::verify(&Secrets { source: source.clone(), ..Secrets::default() })?;
                 parameters.push(parameter);
             }
@@ -193,6 +196,12 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         return Err("a catalog pattern is malformed or outside the working directory");
     }
     task.placement.verify()?;
+    if let Some(cache) = &task.cache {
+        cache.verify()?;
+        if task.guarantees.at_most_once {
+            return Err("a task that is not idempotent cannot be cached");
+        }
+    }
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
         return Err("the number of attempts is out of range");
     }

@@ -29,7 +29,7 @@ pub use arguments::{BindError, BoundTask, StepArgument};
 pub use assembler::GraphAssembler;
 pub use backoff::Backoff;
 pub use builder::SectionBuilder;
-pub use cache::CachePolicy;
+pub use cache::{CacheDefaults, CachePolicy};
 pub use codec::{
     DecodeError, decode, decode_at_level, decode_kinds, decode_parameters, decode_task, encode,
     encode_kinds, encode_task,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::display;
 use crate::graph::{
-    CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind, SecretSource, Shell,
-    StepArgument, Task, TaskCommand,
+    CachePolicy, CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind, SecretSource,
+    Shell, StepArgument, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;
@@ -147,7 +147,19 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
         add("source of secrets", format!("{:?}", task.secrets.source));
     }
-    add("cache", task.cache.is_some().to_string());
+    add("cache", task.cache.as_ref().map_or_else(|| "false".to_owned(), describe_cache));
+    add("trace", task.trace.to_string());
+}
+
+fn describe_cache(cache: &CachePolicy) -> String {
+    let variables = &cache.ignored_variables;
+    let options = [
+        (!variables.is_empty()).then(|| format!("ignore_env: [{}]", variables.join(", "))),
+        cache.ignores_network.then(|| "network: ignore".to_owned()),
+        cache.ttl.map(|ttl| format!("ttl: {}", format_span_exact(ttl))),
+    ];
+    let options: Vec<String> = options.into_iter().flatten().collect();
+    if options.is_empty() { "true".to_owned() } else { format!("{{{}}}", options.join(", ")) }
 }
 
 fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {

@@ -63,6 +63,8 @@ pub struct AttemptEnd {
     pub reason: Option<ExitReason>,
     pub duration: Span,
     pub last_line: Arc<str>,
+    /// The attempt was a cache hit.
+    pub is_cached: bool,
 }
 
 /// A summary of a run for one screen, with a limited number of steps.
@@ -92,6 +94,8 @@ pub struct StepProgress {
     /// The nodes in all frames of a composite, by status.
     pub counts: NodeCounts,
     pub reason: Arc<str>,
+    /// The step was a cache hit.
+    pub is_cached: bool,
 }
 
 /// The explanation of a step's or run's status.
@@ -235,6 +239,7 @@ mod tests {
             failed_frame_count: 0,
             counts: NodeCounts::default(),
             reason: "".into(),
+            is_cached: false,
         }
     }
 

@@ -153,6 +153,7 @@ impl SubmissionBuilder<'_> {
             is_interactive: false,
         })?;
         let mut source = source::pipeline(self.project, file, overrides.or_recorded(context));
+        source.is_traced = context.is_traced;
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
         let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();

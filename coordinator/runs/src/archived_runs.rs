@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_api::{ApprovalRequest, RunAccess, RunLog};
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
@@ -193,6 +194,7 @@ fn step_progress(node: &NodeRecord) -> StepProgress {
         failed_frame_count: 0,
         counts: NodeCounts::default(),
         reason: node.reason.clone(),
+        is_cached: CacheStatus::is_hit_in(&node.outputs),
     }
 }
 

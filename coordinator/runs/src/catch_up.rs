@@ -1,6 +1,7 @@
 //! Replay of the changes that a client missed while it was disconnected, from the run log.
 
 use dagmar_api::RunLogEntries;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::watch::{AttemptEnd, StepChange, WatchDetail};
@@ -87,6 +88,7 @@ pub fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, Attemp
         reason: attempt.reason,
         duration: attempt.duration,
         last_line: last_line.into(),
+        is_cached: number == record.last_attempt() && CacheStatus::is_hit_in(&record.outputs),
     };
     Some((attempt.started_at.plus(attempt.duration), end))
 }

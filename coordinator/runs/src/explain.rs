@@ -1,6 +1,7 @@
 //! `why` for ended runs: the outcome of a run and of its steps, from the run log.
 
 use dagmar_api::RunLogEntries;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::watch::Explanation;
@@ -96,6 +97,10 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         .filter(|item| !item.label.is_empty())
         .map(|item| format!("item value: {}", item.label));
     let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
-    let details = item.chain(details).collect();
+    let cache = CacheStatus::find(&node.outputs).into_iter().flat_map(|status| {
+        let (summary, reasons) = status.explain();
+        std::iter::once(summary).chain(reasons.into_iter().map(|reason| format!("  {reason}")))
+    });
+    let details = item.chain(details).chain(cache).collect();
     Explanation { details, ..Explanation::new(node.path.clone(), message) }
 }

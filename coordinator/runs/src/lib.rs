@@ -30,6 +30,7 @@ mod retention;
 pub mod retry;
 mod run_log_json;
 mod service;
+pub mod step_trace;
 pub mod steps;
 #[cfg(test)]
 mod testing;

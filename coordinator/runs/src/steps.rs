@@ -1,6 +1,6 @@
 //! Traversal of the steps in a run log.
 
-use dagmar_api::RunLogEntries;
+use dagmar_api::{RunLog, RunLogEntries, no_such_step};
 use dagmar_common::error::Error;
 use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
 
@@ -16,4 +16,16 @@ pub fn for_each_step(
         })?;
     }
     Ok(())
+}
+
+/// The step at a dot path.
+pub fn find_step(run_log: RunLog, path: &str) -> Result<NodeRecord, Error> {
+    let mut found = None;
+    for_each_step(run_log.entries, |step| {
+        if *step.path == *path {
+            found = Some(step);
+        }
+        Ok(())
+    })?;
+    found.ok_or_else(|| no_such_step(&run_log.record.run_id, path))
 }

@@ -215,10 +215,16 @@ fn compute_decision(
                     .map(|value| if value { NodeDecision::True } else { NodeDecision::False })
             })
         }
-        DecisionKind::Section { value, secrets, data_folder, executor } => {
+        DecisionKind::Section { value, secrets, data_folder, executor, cache_defaults } => {
             large_value::resolve(value, read)
                 .and_then(|value| {
-                    compile_section(&value, secrets.clone(), data_folder.clone(), executor.clone())
+                    compile_section(
+                        &value,
+                        secrets.clone(),
+                        data_folder.clone(),
+                        executor.clone(),
+                        cache_defaults.clone(),
+                    )
                 })
                 .and_then(|graph| section_decision(&graph))
         }
@@ -284,6 +290,7 @@ mod tests {
             secrets: SecretSource::default(),
             data_folder: None,
             executor: None,
+            cache_defaults: Default::default(),
         };
         for kind in [condition("params.large == 1"), section, DecisionKind::Items(items)] {
             assert_eq!(decision_of(kind), NodeDecision::Error("internal error: a bug".into()));

@@ -1,5 +1,6 @@
 //! Conversion of timelines.
 
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, TimelineRow};
@@ -78,6 +79,7 @@ impl From<&TimelineRow> for v1::TimelineRow {
             end_time: row.ended_at.map(timestamp),
             attempts: row.attempts.iter().map(Into::into).collect(),
             outputs: values_to_wire(&row.outputs),
+            is_cached: CacheStatus::is_hit_in(&row.outputs),
             frame_count: row.frame_count,
             counts: Some(row.counts.into()),
         }

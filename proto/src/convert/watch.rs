@@ -67,6 +67,7 @@ impl From<&StepChange> for v1::StepChange {
                 exit_reason: ended.reason.map(exit_reason_to_wire),
                 duration: Some(duration(ended.duration)),
                 last_line: ended.last_line.to_string(),
+                is_cached: ended.is_cached,
             }),
             reason: step.reason.to_string(),
             index: step.index.0,
@@ -86,6 +87,7 @@ impl TryFrom<v1::StepChange> for StepChange {
                 reason: ended.exit_reason.map(exit_reason_from_wire).transpose()?,
                 duration: span(&required(ended.duration, "duration")?),
                 last_line: ended.last_line.into(),
+                is_cached: ended.is_cached,
             })
         };
         Ok(StepChange {
@@ -113,6 +115,7 @@ impl From<&RunProgress> for v1::GetProgressResponse {
             succeeded_frame_count: step.succeeded_frame_count,
             failed_frame_count: step.failed_frame_count,
             is_map: step.is_map,
+            is_cached: step.is_cached,
             counts: Some(step.counts.into()),
             reason: step.reason.to_string(),
         };
@@ -140,6 +143,7 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
                 succeeded_frame_count: step.succeeded_frame_count,
                 failed_frame_count: step.failed_frame_count,
                 is_map: step.is_map,
+                is_cached: step.is_cached,
                 counts: required(step.counts, "counts")?.into(),
                 reason: step.reason.into(),
             })

@@ -48,6 +48,18 @@ impl Pipeline {
         self
     }
 
+    /// Sets the default of [`Step::cache`] for all tasks.
+    #[must_use]
+    pub fn cache(self, policy: impl Into<Json>) -> Self {
+        self.with("cache", policy)
+    }
+
+    /// Sets the default of [`Step::trace`] for all tasks.
+    #[must_use]
+    pub fn trace(self, is_traced: bool) -> Self {
+        self.with("trace", is_traced)
+    }
+
     /// Sets any other key, such as `time_limit`.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Json>) -> Self {
@@ -149,6 +161,19 @@ impl Step {
     #[must_use]
     pub fn parameters<'a>(self, values: impl IntoIterator<Item = (&'a str, Json)>) -> Self {
         self.with("with", values.into_iter().collect::<Json>())
+    }
+
+    /// Reuses an earlier result whose inputs are unchanged. The policy is a boolean, or options such
+    /// as `json!({"ttl": "1d"})`.
+    #[must_use]
+    pub fn cache(self, policy: impl Into<Json>) -> Self {
+        self.with("cache", policy)
+    }
+
+    /// Records which files the step reads and writes.
+    #[must_use]
+    pub fn trace(self, is_traced: bool) -> Self {
+        self.with("trace", is_traced)
     }
 
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `when` and so on.

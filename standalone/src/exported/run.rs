@@ -435,6 +435,8 @@ fn strip_limits(graph: &mut Graph) {
     for task in &mut graph.tasks {
         (task.placement, task.resources) = Default::default();
         task.mutex = None;
+        // The containers of an exported run share no cache.
+        task.trace |= task.cache.take().is_some();
     }
 }
 

@@ -200,7 +200,14 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
         }
         ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
         ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },
-        ModeSpec::Dynamic { parameter, arguments, data_folder, secrets, executor } => {
+        ModeSpec::Dynamic {
+            parameter,
+            arguments,
+            data_folder,
+            secrets,
+            executor,
+            cache_defaults,
+        } => {
             let sections = Vec::new();
             CompositeMode::Dynamic {
                 parameter,
@@ -208,6 +215,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
                 data_folder,
                 secrets,
                 executor,
+                cache_defaults,
                 sections,
             }
         }

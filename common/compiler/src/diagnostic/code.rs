@@ -253,6 +253,11 @@ codes! {
     /// can refer to a parameter.
     LiteralReference = "E0220",
     fix: "Pass the parameter as a value of its own, and combine the values in the step.";
+    /// The command of a cached step uses `$DAGMAR_RUN`, `$DAGMAR_TAG`, `$DAGMAR_STEP` or
+    /// `$DAGMAR_ITEM`. They are not part of the cache key, so a hit can return a result that was
+    /// computed with another value.
+    UnkeyedVariable = "E0221",
+        fix: "Use a parameter instead, such as a map's `index_as`, or set `cache: false`.";
 }
 
 impl DiagnosticCode {

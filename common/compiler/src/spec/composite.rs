@@ -69,7 +69,13 @@ impl<'t> CompositeReader<'_, 't> {
     fn reducer(&self, field: Field<'t>, report: &mut Report<'_>) -> Option<BodySpec<'t>> {
         let defaults = self.defaults;
         let function = command::read_reducer(field, defaults, report)?;
-        let task = Task { function, environment: defaults.environment.clone(), ..Task::default() };
+        let task = Task {
+            function,
+            environment: defaults.environment.clone(),
+            cache: defaults.caching.cache.clone(),
+            trace: defaults.caching.trace,
+            ..Task::default()
+        };
         let (span, kind) = (field.key.span, StepKind::Task(Box::new(task)));
         let name = Spanned { value: "reducer", span };
         let step = StepSpec::new(name, kind);
@@ -87,7 +93,7 @@ impl<'t> CompositeReader<'_, 't> {
     fn file(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
         let path = self.required("dag_definition", report)?.text(report)?;
         let arguments = self.arguments(report);
-        let mut graph = nested_pipelines::compile(path, report)?;
+        let mut graph = nested_pipelines::compile(path, &self.defaults.caching, report)?;
         let limit = min_time_limit(graph.time_limit.take(), self.defaults.time_limit);
         for task in &mut graph.tasks {
             task.time_limit = min_time_limit(task.time_limit, limit);
@@ -112,7 +118,15 @@ impl<'t> CompositeReader<'_, 't> {
             let data_folder = report.configuration.data_folder.clone();
             let secrets = self.defaults.secrets.clone();
             let executor = report.configuration.executor_plugin().cloned();
-            let mode = ModeSpec::Dynamic { parameter, arguments, data_folder, secrets, executor };
+            let cache_defaults = self.defaults.caching.clone();
+            let mode = ModeSpec::Dynamic {
+                parameter,
+                arguments,
+                data_folder,
+                secrets,
+                executor,
+                cache_defaults,
+            };
             return Some((mode, Vec::new()));
         }
         let name = self.required("use", report)?.text(report)?;

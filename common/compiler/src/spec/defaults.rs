@@ -1,13 +1,13 @@
-//! Task settings that steps inherit from their file: `env`, `working_dir`, `shell`, `python`.
+//! Task settings that steps inherit from their file: `env`, `shell`, `python`, `cache` and others.
 
 use dagmar_common::graph::{
-    PythonFunction, SecretSource, Shell, TaskEnvironment, is_env_name, is_image,
+    CacheDefaults, PythonFunction, SecretSource, Shell, TaskEnvironment, is_env_name, is_image,
 };
 use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
-use super::{foreign_templates, python};
+use super::{cache, foreign_templates, python};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
@@ -30,6 +30,7 @@ pub(crate) struct Defaults<'t> {
     pub time_limit: Option<Span>,
     /// Where the secrets of tasks are looked up.
     pub secrets: SecretSource,
+    pub caching: CacheDefaults,
     /// The sections that steps can use by name.
     pub sections: Option<Map<'t>>,
     /// The names of the sections that enclose the current step.
@@ -86,6 +87,7 @@ impl Defaults<'_> {
         if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
             merged.shell = shell;
         }
+        cache::read(fields, &mut merged.caching, report);
         merged
     }
 }

@@ -153,6 +153,12 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
     entry("metrics", &[&TASK], "write `returns: [{name: accuracy, kind: metric}]`"),
     entry("paths outs outputs", &[&CATALOG], "write `put: [model.pkl]`"),
     entry("memoize cache_key_fn cache_policy", &[&TASK], "write `cache: true`"),
+    entry("cache_expiration", &[&TASK], "write `cache: {ttl: 1d}`"),
+    entry(
+        "reads",
+        &[&TASK],
+        "write `trace: true` or `cache: true`; Dagmar then observes which files the step reads",
+    ),
     // Retries and timeouts
     entry(
         "retries max_retries retry_strategy retry_policy",

@@ -1,6 +1,7 @@
 //! The typed pipeline: keys and values are checked, references are not resolved yet.
 
 mod arguments;
+mod cache;
 mod catalog;
 mod command;
 mod composite;
@@ -26,7 +27,9 @@ pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
 
-use dagmar_common::graph::{FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task};
+use dagmar_common::graph::{
+    CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
+};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
@@ -147,6 +150,7 @@ pub(crate) enum ModeSpec<'t> {
         data_folder: Option<String>,
         executor: Option<Plugin>,
         secrets: SecretSource,
+        cache_defaults: CacheDefaults,
     },
     Conditional {
         parameter: String,

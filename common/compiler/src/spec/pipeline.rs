@@ -93,7 +93,9 @@ fn read_pipeline<'t>(
     }
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
     let secrets = report.configuration.secrets().or(own_secrets).unwrap_or_default();
-    let defaults = Defaults { sections, secrets, ..defaults }.with_overrides(fields, report);
+    let caching = report.cache_defaults.clone();
+    let defaults =
+        Defaults { sections, secrets, caching, ..defaults }.with_overrides(fields, report);
     let root = read_section(span, fields, &defaults, report)?;
     Some(PipelineSpec { name, description, parameters, time_limit, schedule, root })
 }

@@ -8,7 +8,7 @@ use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
 use super::{
-    ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, catalog, command, composite,
+    ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, cache, catalog, command, composite,
     magnus_requests, retry_and_limits, returns, secrets,
 };
 use crate::condition::{self, References};
@@ -220,7 +220,7 @@ fn read_task<'t>(
     let mut environment = settings.environment;
     // A container uses the Python of its image.
     environment.python.take_if(|_| environment.container.is_some());
-    StepKind::Task(Box::new(Task {
+    let mut task = Task {
         function,
         arguments: arguments::read(fields, report),
         time_limit: min_time_limit(policy.time_limit, settings.time_limit),
@@ -228,9 +228,11 @@ fn read_task<'t>(
         returns,
         catalog,
         secrets,
-        cache: (fields.boolean("cache", report) == Some(true)).then(Default::default),
+
         varies: patterns("varies", report),
         keep: patterns("keep", report),
         ..policy
-    }))
+    };
+    cache::apply(settings.caching, fields, &mut task, report);
+    StepKind::Task(Box::new(task))
 }

@@ -1,5 +1,6 @@
 //! Tests of whole files: messages for wrong ones, graphs for valid ones.
 
+mod cache;
 mod composites;
 mod conditions;
 mod errors;

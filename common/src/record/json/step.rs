@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
+use crate::cache_status::CacheStatus;
 use crate::graph::{Function, NodeKind, StepArgument};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
@@ -84,10 +85,11 @@ pub(super) fn write_tail<W: Write>(
     {
         json.field("left_behind", files.raw_json())?;
     }
-    if let Some((_, cache_status)) =
-        node.outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name))
-    {
-        json.field("cache", cache_status.raw_json())?;
+    if let Some(status) = CacheStatus::find(&node.outputs) {
+        json.field("cache", Value::from_json(&status.to_json()).raw_json())?;
+    }
+    if let Some((_, blob)) = node.outputs.iter().find(|(name, _)| OutputKind::Trace.matches(name)) {
+        json.field("trace", blob.raw_json())?;
     }
     if let Some(decision) = &node.approval {
         json.object_field("approval")?;

@@ -20,7 +20,7 @@ impl<'a> StepIndex<'a> {
     }
 
     /// The kind of the node at a dot path.
-    pub(super) fn kind(&self, path: &str) -> Option<NodeKind> {
+    pub fn kind(&self, path: &str) -> Option<NodeKind> {
         let (section, node) = self.find(SectionNo(0), path)?;
         Some(self.graph.section(section).kind(node))
     }

@@ -248,6 +248,8 @@ impl SingleStep {
     pub fn make_interactive(&mut self) {
         let task = self.task();
         (task.time_limit, task.max_attempts, task.cache) = (None, 1, None);
+        // Debuggers do not work under the tracer.
+        task.trace = false;
     }
 }
 

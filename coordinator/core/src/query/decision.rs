@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{CompositeMode, SecretSource, Section};
+use dagmar_common::graph::{CacheDefaults, CompositeMode, SecretSource, Section};
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
@@ -49,6 +49,7 @@ pub enum DecisionKind {
         /// The directory to which the names of files in the section are relative.
         data_folder: Option<String>,
         executor: Option<Plugin>,
+        cache_defaults: CacheDefaults,
     },
 }
 
@@ -69,7 +70,7 @@ impl State {
             return Some(request(DecisionKind::Items(items)));
         }
         if row.awaiting_content.contains(&node) {
-            let CompositeMode::Dynamic { secrets, data_folder, executor, .. } =
+            let CompositeMode::Dynamic { secrets, data_folder, executor, cache_defaults, .. } =
                 &row.composite_at(node)?.mode
             else {
                 return None;
@@ -79,6 +80,7 @@ impl State {
                 secrets: secrets.clone(),
                 data_folder: data_folder.clone(),
                 executor: executor.clone(),
+                cache_defaults: cache_defaults.clone(),
             }));
         }
         let condition = row.condition(node)?;

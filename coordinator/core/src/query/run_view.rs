@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
     NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
@@ -144,6 +146,7 @@ impl<'a> RunView<'a> {
                 failed_frame_count: group.failed_frame_count(),
                 counts: group.counts,
                 reason: Arc::default(),
+                is_cached: false,
             }
         })
     }
@@ -256,6 +259,17 @@ impl RunRow {
             let last = reused.as_ref()?.attempts.last()?;
             Some((last.number, last.started_at, last.status, last.duration))
         });
+        let is_cached = match &reused {
+            Some(reused) => CacheStatus::is_hit_in(&reused.outputs),
+            None => {
+                let details = trial.and_then(|trial| trial.details.as_deref());
+                let mut outputs = details.into_iter().flat_map(|details| &details.outputs);
+                let status = outputs.find(|output| OutputKind::CacheStatus.matches(&output.key));
+                summary.status == NodeStatus::Succeeded
+                    && status
+                        .is_some_and(|it| CacheStatus::is_hit_in(&[(&*it.key, it.value.clone())]))
+            }
+        };
         let reason = match reused {
             Some(reused) => reused.reason,
             None => self
@@ -283,6 +297,7 @@ impl RunRow {
             failed_frame_count: group.map_or(0, |group| group.failed_frame_count()),
             counts: group.map_or_else(NodeCounts::default, |group| group.counts),
             reason,
+            is_cached,
         }
     }
 }

@@ -477,7 +477,10 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
             *max_parallel = None;
         }
         CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => *body = none,
-        CompositeMode::Dynamic { sections, .. } => sections.clear(),
+        CompositeMode::Dynamic { sections, cache_defaults, .. } => {
+            sections.clear();
+            *cache_defaults = Default::default();
+        }
         CompositeMode::Conditional { branches, .. } => branches.clear(),
     }
     mode

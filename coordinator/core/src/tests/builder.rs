@@ -429,6 +429,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     arguments: Vec::new(),
                     data_folder: None,
                     executor: None,
+                    cache_defaults: Default::default(),
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },

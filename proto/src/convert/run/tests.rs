@@ -106,6 +106,7 @@ fn changes_round_trip() {
             reason: Some(ExitReason::Code(1)),
             duration: Span(4),
             last_line: "no".into(),
+            is_cached: true,
         }),
         reason: "".into(),
         item: "north".into(),

@@ -63,6 +63,8 @@ class Pipeline(_locations.Located):
         python: str | PathLike[str] | Mapping[str, Any] | None = None,
         import_as: Names | None = None,
         warm: bool | Sequence[str] | None = None,
+        cache: bool | Mapping[str, Any] = False,
+        trace: bool = False,
         secrets: Mapping[str, Any] | None = None,
         fail_fast: bool = False,
         add_terminal_nodes: bool = True,
@@ -83,6 +85,8 @@ class Pipeline(_locations.Located):
             shell=shell,
             python=python,
             import_as=import_as,
+            cache=cache,
+            trace=trace,
             secrets=secrets,
         )
         # `warm=False` differs from the default.

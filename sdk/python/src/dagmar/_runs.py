@@ -58,6 +58,8 @@ class RunOptions(TypedDict, total=False):
     "The number of CPUs that steps may use at once."
     isolated: bool
     "Run each step in a copy of the project, as on a cluster."
+    trace: bool
+    "Record which files each step reads and writes."
     on: str
     "The address of a cluster, or a name from `dagmar context`."
     local: bool
@@ -370,6 +372,8 @@ def _run_args(options: RunOptions) -> list[str]:
             args += [flag, str(value)]
     if options.get("isolated"):
         args.append("--isolated")
+    if options.get("trace"):
+        args.append("--trace")
     if options.get("local"):
         args.append("--local")
     return args

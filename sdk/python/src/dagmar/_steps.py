@@ -70,10 +70,10 @@ class TaskOptions(StepOptions, total=False):
     env: Mapping[str, Any]
     working_dir: str | PathLike[str]
     container: str | bool
-    cache: bool
+    cache: bool | Mapping[str, Any]
+    trace: bool
     varies: Sequence[str]
     keep: Sequence[str]
-    reads: Sequence[str]
 
 
 class PythonOptions(TaskOptions, total=False):

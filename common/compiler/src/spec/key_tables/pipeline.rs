@@ -11,8 +11,10 @@ pub const STEP_TABLES: &[Keys] =
     &[TASK, MAP, PARALLEL, CONDITIONAL, LOOP, USE, FILE, APPROVAL, STUB, TERMINAL];
 
 /// The tables of the mappings that are values of other keys.
-pub const NESTED_TABLES: &[Keys] =
-    &[SECTION, PARAMETER, SCHEDULE, SECRETS, RETRY, BACKOFF, RESOURCES, CATALOG, RETURN, PYTHON];
+pub const NESTED_TABLES: &[Keys] = &[
+    SECTION, PARAMETER, SCHEDULE, SECRETS, RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN,
+    PYTHON,
+];
 
 /// All tables of pipeline files, in the order of the reference.
 pub fn pipeline_tables() -> impl Iterator<Item = &'static Keys> {
@@ -110,6 +112,17 @@ pub const PIPELINE: Keys = Keys {
         )
         .guide("reference/step-environment"),
         key("working_dir", Text, "The default working directory of all tasks."),
+        key(
+            "cache",
+            Either(&[Boolean, Mapping(&CACHE)]),
+            "The default of `cache` for all tasks, also in nested pipelines. Tasks with \
+             `idempotent: false` are only traced.",
+        )
+        .default("`false`")
+        .guide("guides/caching"),
+        key("trace", Boolean, "The default of `trace` for all tasks, also in nested pipelines.")
+            .default("`false`")
+            .guide("guides/caching"),
         key("container", Either(&[Text, Null]), "The default container image of all tasks.")
             .guide("guides/containers"),
         key("shell", SHELL, "The default shell of all tasks.").default("`sh`"),
@@ -336,18 +349,19 @@ pub const TASK: Keys = Keys {
         .guide("guides/checkpoints"),
         key(
             "cache",
-            Boolean,
-            "Reuse the outputs and artifacts of an earlier run instead of running the step, if \
-             its command, code and inputs are unchanged.",
+            Either(&[Boolean, Mapping(&CACHE)]),
+            "Reuse the result of an earlier run if the step's definition, its values and the files \
+             that it read are unchanged. The step is traced to find those files.",
         )
         .default("`false`")
         .guide("guides/caching"),
         key(
-            "reads",
-            List(&Text),
-            "Patterns of project files that the command reads without naming them, such as \
-             `[\"sql/**\"]`. A change to one invalidates cached results.",
+            "trace",
+            Boolean,
+            "Record which files the step reads and writes, for `retry`, `diff` and `reproduce`. \
+             `false` also turns off the pipeline's `cache` for this step.",
         )
+        .default("`false`")
         .guide("guides/caching"),
         key(
             "varies",
@@ -881,6 +895,33 @@ pub const RESOURCES: Keys = Keys {
         "Resources",
         "The value of a task's `resources`. Any other key is a custom resource with an integer \
          amount, such as `licences: 1`, which workers offer with `--resource`.",
+    )
+};
+
+pub const CACHE: Keys = Keys {
+    guide: Some("guides/caching"),
+    own: &[
+        key(
+            "ignore_env",
+            List(&Text),
+            "Environment variables that do not invalidate the result, such as `[BUILD_ID, CI_*]`.",
+        ),
+        key(
+            "network",
+            OneOf(&["ignore"]),
+            "Cache the result even if the step uses the network. Remote changes go unnoticed.",
+        ),
+        key(
+            "ttl",
+            Duration,
+            "How long the result can be reused, such as `1d`. Implies `network: ignore`.",
+        )
+        .default("no limit"),
+    ],
+    ..Keys::new(
+        "cache",
+        "Cache policy",
+        "The long form of `cache`. A task's options add to those of its pipeline.",
     )
 };
 

@@ -1,0 +1,120 @@
+//! The cache hits and misses of a run, reported when it ends.
+
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::error::shell_quote;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::step_path::format_step_reference;
+use dagmar_storage::trace::Trace;
+
+use super::map_items::item_wildcard_name;
+use super::text::{escaped, step_name};
+
+/// Steps that are listed in each part; `dagmar show` has the others.
+const STEPS_MAX: usize = 10;
+
+#[derive(Debug, Default)]
+pub struct CacheReport {
+    total: Lookups,
+    /// The steps inside maps and loops, by names such as `each[*].fit`.
+    repeated: Vec<(String, Lookups)>,
+    /// One for each step, whichever of its items it concerns.
+    not_stored: Vec<NotStored>,
+    has_omitted: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Lookups {
+    hits: u64,
+    misses: u64,
+}
+
+/// A step that ran, and whose result cannot be reused.
+#[derive(Debug)]
+struct NotStored {
+    name: String,
+    /// The dot path of the first item.
+    path: String,
+    reason: String,
+    trace: Option<Digest>,
+}
+
+impl CacheReport {
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        match entry {
+            RunLogEntry::Node(node) => self.add(node, &node.path, 1),
+            RunLogEntry::Repeated(items) => {
+                for node in &items.nodes {
+                    let path = format!("{}.{}.{}", items.composite, items.first_index, node.path);
+                    self.add(node, &path, items.count.into());
+                }
+            }
+            RunLogEntry::Frame(_) => {}
+        }
+    }
+
+    fn add(&mut self, node: &NodeRecord, path: &str, count: u64) {
+        // A result from `--use-cached` has no attempt, and involved no lookup.
+        let status = CacheStatus::find(&node.outputs).filter(|_| !node.attempts.is_empty());
+        let Some(status) = status else { return };
+        self.total.add(&status, count);
+        let wildcard = item_wildcard_name(path);
+        if let Some(name) = &wildcard {
+            if self.repeated.len() < STEPS_MAX && self.repeated.iter().all(|it| it.0 != *name) {
+                self.repeated.push((name.clone(), Lookups::default()));
+            }
+            if let Some((_, lookups)) = self.repeated.iter_mut().find(|it| it.0 == *name) {
+                lookups.add(&status, count);
+            }
+        }
+        let CacheStatus::Miss { not_stored: Some(reason), .. } = status else { return };
+        let name = wildcard.map_or_else(|| step_name(path), |name| escaped(&name));
+        if self.not_stored.iter().any(|step| step.name == name) {
+            return;
+        }
+        if self.not_stored.len() < STEPS_MAX {
+            let (path, trace) = (path.to_owned(), Trace::named_in(&node.outputs));
+            self.not_stored.push(NotStored { name, path, reason, trace });
+        } else {
+            self.has_omitted = true;
+        }
+    }
+
+    /// `load` gets a trace, which decides the advice for a result that was not stored.
+    pub fn lines(&self, run: &RunId, load: impl Fn(Digest) -> Option<Trace>) -> Vec<String> {
+        if self.total.hits + self.total.misses == 0 {
+            return Vec::new();
+        }
+        let mut lines = vec![format!("  cache  {}", self.total)];
+        for (name, lookups) in &self.repeated {
+            lines.push(format!("         {}: {lookups}", escaped(name)));
+        }
+        for NotStored { name, path, reason, trace } in &self.not_stored {
+            lines.push(format!("{name} was not cached: {}", escaped(reason)));
+            let trace = trace.and_then(&load);
+            if trace.is_some_and(|it| it.doubts.is_empty() && !it.connections.is_empty()) {
+                let fix = "cache: {network: ignore}    or `cache: {ttl: 1d}`, if remote changes may go unnoticed";
+                lines.push(format!("  fix    {fix}"));
+            } else {
+                let step = escaped(&format_step_reference(run, path));
+                lines.push(format!("  trace  dagmar show {} --trace", shell_quote(&step)));
+            }
+        }
+        lines.extend(
+            self.has_omitted.then(|| format!("more steps were not cached: dagmar show {run}")),
+        );
+        lines
+    }
+}
+
+impl Lookups {
+    fn add(&mut self, status: &CacheStatus, count: u64) {
+        *(if status.is_hit() { &mut self.hits } else { &mut self.misses }) += count;
+    }
+}
+
+impl std::fmt::Display for Lookups {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} cached, {} ran", self.hits, self.misses)
+    }
+}
