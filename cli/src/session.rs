@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::step_path::format_step_path;
 use dagmar_compiler::Diagnostics;

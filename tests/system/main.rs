@@ -19,6 +19,7 @@ mod examples;
 mod fsync;
 mod full_disks;
 mod git;
+mod make;
 mod mlflow;
 mod out_of_memory;
 mod outages;

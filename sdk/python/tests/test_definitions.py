@@ -80,6 +80,12 @@ def test_a_matrix_keeps_the_order_of_its_keys() -> None:
     assert "iterate_on" not in keys
 
 
+def test_a_pipeline_sets_the_defaults_of_cache_and_trace() -> None:
+    document = Pipeline([Stub("a")], cache={"ttl": "1d"}, trace=True).document()
+    assert (document["cache"], document["trace"]) == ({"ttl": "1d"}, True)
+    assert not {"cache", "trace"} & Pipeline([Stub("a")]).document().keys()
+
+
 def test_warm_steps_can_be_turned_off() -> None:
     assert Pipeline([Stub("a")], warm=False).document()["warm"] is False
     assert "warm" not in Pipeline([Stub("a")]).document()

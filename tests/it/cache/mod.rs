@@ -1,5 +1,9 @@
 //! Reusing the results of earlier runs.
 
+pub mod display;
 pub mod hits;
 pub mod inputs;
+pub mod ordinary_projects;
+pub mod policies;
+pub mod random_edits;
 pub mod use_cached;

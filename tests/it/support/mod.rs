@@ -3,6 +3,7 @@
 pub mod argo_controller;
 pub mod artifacts;
 pub mod assertions;
+pub mod cache;
 pub mod cluster;
 pub mod dev_cluster;
 pub mod docs;

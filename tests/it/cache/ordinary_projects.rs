@@ -1,0 +1,270 @@
+//! Ordinary projects: a change of an input runs the step, and a harmless change is a hit.
+
+use crate::support::cache::{Edit, EditedProject, cached_script};
+use crate::support::cluster::Cluster;
+
+/// Checks the edits in place, in copies of the project, and on a cluster.
+#[track_caller]
+fn check_everywhere(pipeline: &str, edits: &[Edit<'_>]) {
+    EditedProject::new(pipeline).check(edits);
+    let isolated = EditedProject::new(pipeline);
+    isolated.edit("echo --isolated > $OUT/flags");
+    isolated.check(edits);
+    let cluster = Cluster::with("");
+    EditedProject::new(pipeline).on(&cluster).check(edits);
+}
+
+#[test]
+fn a_computed_path_counts_by_its_content() {
+    let edits = [
+        ("mkdir data; echo a > choice; echo one > data/a.txt; echo two > data/b.txt", "s", "one"),
+        ("touch data/a.txt; echo ten > data/b.txt; echo > scratch.py", "", "one"),
+        ("cp -p data/a.txt old; echo six > data/a.txt; touch -r old data/a.txt", "s", "six"),
+        ("echo b > choice", "s", "ten"),
+        ("echo a > choice; mv old data/a.txt", "", "one"),
+    ];
+    check_everywhere(&cached_script("cat data/$(cat choice).txt"), &edits);
+}
+
+#[test]
+fn listings_absent_files_and_links_count() {
+    let edits = [
+        ("mkdir data; echo one > data/a; echo two > data/b; ln -s data/a link", "s", "a b one"),
+        ("echo ten > data/b", "", "a b one"),
+        ("echo > data/c", "s", "a b c one"),
+        ("ln -sf data/b link", "s", "a b c ten"),
+        ("echo local > override", "s", "a b c local"),
+        ("rm override data/c; ln -sf data/a link", "", "a b one"),
+    ];
+    let script = "echo $(ls data) $(cat override 2>/dev/null || cat link)";
+    check_everywhere(&cached_script(script), &edits);
+}
+
+#[test]
+fn a_dotenv_file_counts_wherever_it_is_found() {
+    let project = EditedProject::new(&cached_script("python3 app/main.py"));
+    project.edit("mkdir app");
+    let main = "
+from pathlib import Path
+files = (parent / '.env' for parent in Path(__file__).resolve().parents)
+print(next(file for file in files if file.is_file()).read_text())
+";
+    project.project.write("app/main.py", main);
+    project.check(&[
+        ("echo A=1 > .env", "s", "A=1"),
+        ("echo 'x = 1' > app/unused.py", "", "A=1"),
+        ("echo A=2 > .env", "s", "A=2"),
+        ("echo A=3 > app/.env", "s", "A=3"),
+    ]);
+}
+
+#[test]
+fn an_editable_package_counts_by_its_source() {
+    let script =
+        "python3 -c \"import site; site.addsitedir('$OUT/site'); import lib; print(lib.V)\"";
+    let install = "mkdir -p $OUT/site $OUT/src/lib; echo $OUT/src > $OUT/site/lib.pth
+        echo 'V = 1' > $OUT/src/lib/__init__.py";
+    EditedProject::new(&cached_script(script)).check(&[
+        (install, "s", "1"),
+        ("echo 'W = 1' > $OUT/src/lib/unused.py", "", "1"),
+        ("echo 'V = 2' > $OUT/src/lib/__init__.py", "s", "2"),
+        ("echo 'V = 3' > lib.py", "s", "3"),
+    ]);
+}
+
+#[test]
+fn data_outside_of_the_project_counts() {
+    EditedProject::new(&cached_script("cat $OUT/data/*.csv")).check(&[
+        ("mkdir $OUT/data; echo 1 > $OUT/data/a.csv", "s", "1"),
+        ("touch $OUT/data/a.csv $OUT/other", "", "1"),
+        ("echo 2 > $OUT/data/a.csv", "s", "2"),
+        ("echo 3 > $OUT/data/b.csv", "s", "2\n3"),
+    ]);
+}
+
+#[test]
+fn an_upgraded_or_shadowed_tool_counts() {
+    let install = |dir: &str, version: u32| {
+        format!(
+            "mkdir -p $OUT/bin $OUT/usr/bin; cd $OUT/{dir}
+            printf '#!/bin/sh\\necho {version}' > tool; chmod +x tool"
+        )
+    };
+    EditedProject::new(&cached_script("tool")).check(&[
+        (&install("usr/bin", 1), "s", "1"),
+        ("cp $OUT/usr/bin/tool $OUT/bin/other", "", "1"),
+        (&install("usr/bin", 2), "s", "2"),
+        (&install("bin", 3), "s", "3"),
+    ]);
+}
+
+#[test]
+fn the_files_of_a_static_binary_count() {
+    let project = EditedProject::new(&cached_script("./first"));
+    let source = "#include <stdio.h>\nint main(void) { putchar(getc(fopen(\"in\", \"r\")) + N); }";
+    project.project.write("first.c", source);
+    project.check(&[
+        ("cc -static -DN=0 -o first first.c; echo a > in", "s", "a"),
+        ("echo >> first.c", "", "a"),
+        ("echo b > in", "s", "b"),
+        ("cc -static -DN=1 -o first first.c", "s", "c"),
+    ]);
+}
+
+/// Runs its arguments on `db`, and prints the last result.
+const SQL: &str = "
+import sqlite3, sys
+with sqlite3.connect('db') as db:
+    rows = [db.execute(statement).fetchall() for statement in sys.argv[1:]]
+print(*(value for row in rows[-1] for value in row))
+";
+
+#[test]
+fn a_database_that_is_only_queried_is_an_input() {
+    let project = EditedProject::new(&cached_script("python3 sql.py 'select x from t'"));
+    project.project.write("sql.py", SQL);
+    project.check(&[
+        ("python3 sql.py 'create table t(x)' 'insert into t values (1)'", "s", "1"),
+        ("python3 sql.py 'select x from t'", "", "1"),
+        ("python3 sql.py 'update t set x = 2'", "s", "2"),
+    ]);
+}
+
+#[test]
+fn a_step_that_updates_a_database_always_runs() {
+    let script = "python3 sql.py 'insert into t values (1)' 'select count(*) from t'";
+    let project = EditedProject::new(&cached_script(script));
+    project.project.write("sql.py", SQL);
+    project.check(&[
+        ("python3 sql.py 'create table t(x)'", "s", "1"),
+        ("", "s", "2"),
+        ("", "s", "3"),
+    ]);
+}
+
+#[test]
+fn a_step_counts_only_the_values_that_it_is_given() {
+    let pipeline = "
+cache: true
+parameters: {a: 1, b: 1, c: 1}
+steps:
+  all: {command: 'true'}
+  api: {command_type: python, command: steps.api}
+  function: {command_type: python, command: steps.function}
+  s: {with: {x: $a}, command: 'echo $x ${b:-unset}'}
+";
+    let project = EditedProject::new(pipeline);
+    let steps = "
+import dagmar
+def api(): print(dagmar.get_parameter('c'))
+def function(b): print(b)
+";
+    project.project.write("steps.py", steps);
+    project.check(&[
+        ("", "all api function s", "1 unset"),
+        ("echo -p a=2 > $OUT/flags", "all s", "2 unset"),
+        ("echo -p b=2 > $OUT/flags", "all function", "1 unset"),
+        ("echo -p c=2 > $OUT/flags", "all api", "1 unset"),
+    ]);
+}
+
+#[test]
+fn a_function_counts_only_the_modules_that_it_imports() {
+    let pipeline = "steps: {s: {cache: true, command_type: python, command: steps.main}}";
+    let create = "printf 'import lib\\ndef main(): print(lib.V)' > steps.py; echo V=1 > lib.py";
+    let edits =
+        [(create, "s", "1"), ("echo V=1 > unused.py", "", "1"), ("echo V=2 > lib.py", "s", "2")];
+    check_everywhere(pipeline, &edits);
+}
+
+#[test]
+fn a_map_item_is_keyed_by_its_value() {
+    let pipeline = "
+cache: true
+parameters: {items: [1, 2]}
+steps:
+  each:
+    type: map
+    iterate_on: items
+    iterate_as: x
+    branch: {steps: {square: {command: 'echo y=$((x * x)) >> $DAGMAR_OUTPUT'}}}
+  s: {needs: [each], command: echo $y}
+";
+    let edits = [
+        ("", "each[0].square each[1].square s", "[1, 4]"),
+        ("sed -i 's/1, 2/3, 2, 1/' pipeline.yaml", "each[0].square s", "[9, 4, 1]"),
+    ];
+    check_everywhere(pipeline, &edits);
+}
+
+#[test]
+fn a_new_file_in_a_mapped_directory_runs_one_item() {
+    let pipeline = "
+cache: true
+parameters: {data: {type: dir, default: ./data}}
+steps:
+  each:
+    type: map
+    iterate_on: data
+    iterate_as: file
+    branch: {steps: {read: {command: 'echo y=$(cat $file) >> $DAGMAR_OUTPUT'}}}
+  s: {needs: [each], command: echo $y}
+";
+    let edits = [
+        ("mkdir data; echo 2 > data/b; echo 3 > data/c", "each[0].read each[1].read s", "[2, 3]"),
+        ("echo 1 > data/a", "each[0].read s", "[1, 2, 3]"),
+        ("echo 4 > data/c", "each[2].read s", "[1, 2, 4]"),
+    ];
+    check_everywhere(pipeline, &edits);
+}
+
+#[test]
+fn identical_inputs_are_a_hit_even_if_the_step_before_ran_again() {
+    let pipeline = "
+cache: true
+steps:
+  clean: {command: sort -u raw > clean, catalog: {put: [clean]}}
+  s: {needs: [clean], command: cat clean, catalog: {get: [clean]}}
+";
+    let edits = [
+        ("echo a > raw", "clean s", "a"),
+        ("echo a >> raw", "clean", "a"),
+        ("echo b >> raw", "clean s", "a\nb"),
+    ];
+    check_everywhere(pipeline, &edits);
+}
+
+#[test]
+fn a_hit_restores_undeclared_files_and_repeats_deletions() {
+    let pipeline = "
+steps:
+  first: {command: echo x > partial, catalog: {put: [partial]}}
+  s:
+    needs: [first]
+    cache: true
+    command: unlink partial; mkdir -p out; echo y > out/result; ln -s result out/latest; echo done
+";
+    let project = EditedProject::new(pipeline);
+    project.check(&[("", "first s", "done"), ("rm -r out", "first", "done")]);
+    assert_eq!(project.project.read("out/latest"), "y\n");
+    assert!(!project.project.path("partial").exists());
+}
+
+#[test]
+fn a_hit_never_overwrites_content_that_the_catalog_lacks() {
+    // An ignored file is not part of the run's snapshot.
+    EditedProject::new(&cached_script("echo result > out; echo done")).check(&[
+        ("echo out > .gitignore", "s", "done"),
+        ("", "", "done"),
+        ("echo 'edited by hand' > out", "s", "done"),
+    ]);
+}
+
+#[test]
+fn a_file_that_the_step_left_outside_of_the_project_must_be_unchanged() {
+    EditedProject::new(&cached_script("echo result > $OUT/out; echo done")).check(&[
+        ("", "s", "done"),
+        ("", "", "done"),
+        ("rm $OUT/out", "s", "done"),
+    ]);
+}
