@@ -204,7 +204,7 @@ function StepDetails({ runId, path, run, setError, refresh }) {
     <${Explanations} runId=${runId} path=${path} revision=${deps.join()} />
     ${attempts.length === 0 && row?.reason && html`<p>${row.reason}</p>`}
     ${attempts.length > 0 && html`<${Attempts} ...${{ attempts, attempt, setAttempt }} />`}
-    ${row?.isCached && html`<p class="muted">
+    ${row?.cachedCount > 0 && !row.frameCount && html`<p class="muted">
       Cached: the step did not run. Its logs and outputs are from an earlier run.</p>`}
     <${Logs} ...${{ runId, path, attempt, run }} />
     <${Values} title="Input parameters" filesTitle="Upstream artifacts"

@@ -279,9 +279,11 @@ function Row({ runId, row, depth, scale, isOpen, isSelected, toggle }) {
           : html`<span class="toggle"></span>`}
         <a href=${routeUrl("run", runId, row.path)} aria-current=${isSelected ? "true" : null}>
           ${row.label ? `${name}: ${row.label}` : name}</a>
+        ${isComposite && row.cachedCount > 0 &&
+          html`<span class="muted">\u00a0${row.cachedCount} cached</span>`}
       </div>
       <div class="status-cell">
-        <${Status} status=${row.isCached ? "CACHED" : row.status} />
+        <${Status} status=${row.cachedCount && !isComposite ? "CACHED" : row.status} />
         <span class="number">${elapsed === undefined ? "" : formatDuration(elapsed)}</span></div>
       <div class="lane">${bars(row, scale).map((bar) => html`<${Bar} ...${bar} scale=${scale} />`)}
       </div>

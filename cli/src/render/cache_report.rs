@@ -93,7 +93,7 @@ impl CacheReport {
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
             let trace = trace.and_then(&load);
             if trace.is_some_and(|it| it.doubts.is_empty() && !it.connections.is_empty()) {
-                let fix = "cache: {network: ignore}    or `cache: {ttl: 1d}`, if remote changes may go unnoticed";
+                let fix = "cache: {network: ignore}    ignores remote changes; see also `ttl`";
                 lines.push(format!("  fix    {fix}"));
             } else {
                 let step = escaped(&format_step_reference(run, path));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::json::StepIndex;
 use super::{AttemptRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold};
+use crate::cache_status::CacheStatus;
 use crate::graph::{Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::time::WallTime;
@@ -52,6 +53,8 @@ pub struct TimelineRow {
     pub frame_count: u32,
     /// The steps inside a composite or a frame, by status.
     pub counts: NodeCounts,
+    /// The cache hits here and inside.
+    pub cached_count: u32,
 }
 
 /// Collects the rows of one part of a run from its run log.
@@ -182,6 +185,7 @@ impl<'a> TimelineBuilder<'a> {
                 row.ended_at = row.ended_at.max(end);
             }
             row.counts.add(node.status, 1);
+            row.cached_count += u32::from(CacheStatus::is_hit_in(&node.outputs));
         }
     }
 
@@ -371,6 +375,7 @@ fn node_row(node: NodeRecord, generation_start: WallTime) -> TimelineRow {
         started_at: start_time(&node, generation_start),
         ended_at: end_time(&node),
         frame_count: node.frame_count,
+        cached_count: CacheStatus::is_hit_in(&node.outputs).into(),
         path: node.path,
         attempts: node.attempts,
         outputs: node.outputs,

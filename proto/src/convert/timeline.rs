@@ -1,6 +1,5 @@
 //! Conversion of timelines.
 
-use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, TimelineRow};
@@ -79,8 +78,9 @@ impl From<&TimelineRow> for v1::TimelineRow {
             end_time: row.ended_at.map(timestamp),
             attempts: row.attempts.iter().map(Into::into).collect(),
             outputs: values_to_wire(&row.outputs),
-            is_cached: CacheStatus::is_hit_in(&row.outputs),
+
             frame_count: row.frame_count,
+            cached_count: row.cached_count,
             counts: Some(row.counts.into()),
         }
     }
@@ -102,6 +102,7 @@ impl TryFrom<v1::TimelineRow> for TimelineRow {
             attempts: attempts.collect::<Result<_, _>>()?,
             outputs: values_from_wire(row.outputs)?,
             frame_count: row.frame_count,
+            cached_count: row.cached_count,
             counts: row.counts.unwrap_or_default().into(),
         })
     }
