@@ -163,8 +163,8 @@ impl Step {
         self.with("with", values.into_iter().collect::<Json>())
     }
 
-    /// Reuses an earlier result whose inputs are unchanged. The policy is a boolean, or options such
-    /// as `json!({"ttl": "1d"})`.
+    /// Reuses an earlier result whose inputs are unchanged. The policy is a boolean, or options
+    /// such as `json!({"ttl": "1d"})`.
     #[must_use]
     pub fn cache(self, policy: impl Into<Json>) -> Self {
         self.with("cache", policy)
