@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::step_path::format_step_path;
 use dagmar_compiler::Diagnostics;
@@ -56,6 +56,14 @@ pub struct RunTarget {
 impl RunTarget {
     pub fn run(run: RunId) -> Self {
         RunTarget { run, path: None, attempt: None }
+    }
+
+    /// The dot path of the step, which `option` of `command` requires.
+    pub fn required_step(&self, command: &str, option: &str) -> Result<&str, Error> {
+        self.path.as_deref().ok_or_else(|| {
+            Error::new(Code::Usage, format!("{option} requires a step"))
+                .with_help(format!("dagmar {command} {option} {}/STEP", self.run))
+        })
     }
 
     pub fn filter(&self) -> StepFilter {

@@ -78,7 +78,9 @@ impl From<&TimelineRow> for v1::TimelineRow {
             end_time: row.ended_at.map(timestamp),
             attempts: row.attempts.iter().map(Into::into).collect(),
             outputs: values_to_wire(&row.outputs),
+
             frame_count: row.frame_count,
+            cached_count: row.cached_count,
             counts: Some(row.counts.into()),
         }
     }
@@ -100,6 +102,7 @@ impl TryFrom<v1::TimelineRow> for TimelineRow {
             attempts: attempts.collect::<Result<_, _>>()?,
             outputs: values_from_wire(row.outputs)?,
             frame_count: row.frame_count,
+            cached_count: row.cached_count,
             counts: row.counts.unwrap_or_default().into(),
         })
     }
