@@ -1,6 +1,16 @@
 //! The software with which a step ran, in clear text.
+//!
+//! An environment is stored as a blob with its JSON, and an output of each attempt names that blob.
 
 use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+
+use crate::graph::PythonPin;
+use crate::ids::Digest;
+use crate::lease::{OutputSource, OutputValue};
+use crate::output::OutputKind;
+use crate::value::Value;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostEnvironment {
@@ -20,4 +30,105 @@ pub struct PythonInstallation {
     pub packages: BTreeMap<String, String>,
     /// Whether Dagmar has built it, and can build it again.
     pub is_managed: bool,
+}
+
+impl HostEnvironment {
+    /// The output with which an attempt names its environment.
+    pub fn output(blob: Digest) -> OutputValue {
+        let (key, value) = (OutputKind::Environment.key(""), Value::text(&blob.to_string()));
+        OutputValue { key, value, source: OutputSource::File }
+    }
+
+    /// The blob of the environment, if this output names one.
+    pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
+        OutputKind::Environment.matches(key).then(|| Digest::from_hex(&value.unquoted()))?
+    }
+
+    /// The blob of the environment among the outputs of a step.
+    pub fn named_in(outputs: &[(impl AsRef<str>, Value)]) -> Option<Digest> {
+        outputs.iter().find_map(|(key, value)| HostEnvironment::named_by(key.as_ref(), value))
+    }
+
+    /// The key of an environment in the JSON run log.
+    pub fn run_log_key(blob: Digest) -> String {
+        format!("{:.16}", blob.to_string())
+    }
+
+    /// The form in the catalog and in the run log.
+    pub fn to_json(&self) -> Json {
+        let python = self.python.as_ref().map(|python| {
+            let PythonInstallation { version, packages, is_managed } = python;
+            json!({ "version": version, "managed": is_managed, "packages": packages })
+        });
+        json!({ "os": self.os, "architecture": self.architecture, "python": python })
+    }
+
+    pub fn from_json(json: &Json) -> Option<HostEnvironment> {
+        let text = |json: &Json| Some(json.as_str()?.to_owned());
+        let python = match &json["python"] {
+            Json::Null => None,
+            python => {
+                let packages = python["packages"].as_object()?.iter();
+                let packages = packages.map(|(name, version)| Some((name.clone(), text(version)?)));
+                Some(PythonInstallation {
+                    version: text(&python["version"])?,
+                    packages: packages.collect::<Option<_>>()?,
+                    is_managed: python["managed"].as_bool()?,
+                })
+            }
+        };
+        let (os, architecture) = (text(&json["os"])?, text(&json["architecture"])?);
+        Some(HostEnvironment { os, architecture, python })
+    }
+}
+
+impl PythonInstallation {
+    /// The versions with which to build it again, without any that an installer cannot be given.
+    pub fn pin(&self) -> Option<PythonPin> {
+        // A release candidate such as `3.14.0rc1` counts as its release.
+        let is_suffix = |character: char| !character.is_ascii_digit() && character != '.';
+        let version = self.version.split(is_suffix).next()?.to_owned();
+        let mut packages = self.packages.clone();
+        packages.retain(|name, version| PythonPin::is_package(name, version));
+        Some(PythonPin { version, packages }).filter(PythonPin::is_valid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn installation(version: &str, packages: &[(&str, &str)]) -> PythonInstallation {
+        let packages = packages.iter().map(|(name, version)| ((*name).into(), (*version).into()));
+        PythonInstallation {
+            version: version.into(),
+            packages: packages.collect(),
+            is_managed: true,
+        }
+    }
+
+    #[test]
+    fn an_environment_is_read_back_from_its_json() {
+        for python in [None, Some(installation("3.12.4", &[("six", "1.17.0")]))] {
+            let environment =
+                HostEnvironment { os: "Linux".into(), architecture: "x86_64".into(), python };
+            assert_eq!(HostEnvironment::from_json(&environment.to_json()), Some(environment));
+        }
+        assert_eq!(HostEnvironment::from_json(&json!([])), None);
+    }
+
+    #[test]
+    fn a_pin_cannot_pass_options_or_urls_to_the_installer() {
+        let packages = [
+            ("torch", "2.1.0+cu118"),
+            ("--index-url", "1"),
+            ("a", "1\n--index-url=http://example.com"),
+            ("b @ file:///b", "1"),
+            ("c", ""),
+        ];
+        let pin = installation("3.14.0rc1", &packages).pin().unwrap();
+        assert_eq!(pin.version, "3.14.0");
+        assert_eq!(Vec::from_iter(pin.packages.keys()), ["torch"]);
+        assert_eq!(installation("/tmp/python", &[]).pin(), None);
+    }
 }

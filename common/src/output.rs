@@ -24,6 +24,8 @@ pub enum OutputKind {
     CacheStatus,
     /// The hash of the blob with the step's trace. It has no name.
     Trace,
+    /// The hash of the blob with the step's [`crate::host_environment`]. It has no name.
+    Environment,
 }
 
 /// What identifies an output within its step.
@@ -34,7 +36,7 @@ pub struct OutputId<'a> {
 }
 
 impl OutputKind {
-    pub const ALL: [OutputKind; 8] = [
+    pub const ALL: [OutputKind; 9] = [
         OutputKind::Parameter,
         OutputKind::File,
         OutputKind::Metric,
@@ -43,6 +45,7 @@ impl OutputKind {
         OutputKind::UnstoredFiles,
         OutputKind::CacheStatus,
         OutputKind::Trace,
+        OutputKind::Environment,
     ];
 
     /// These are stored. Each has a space, which valid names of parameters do not, and none is the
@@ -58,6 +61,7 @@ impl OutputKind {
             OutputKind::UnstoredFiles => "left behind",
             OutputKind::CacheStatus => "cache status",
             OutputKind::Trace => "step trace",
+            OutputKind::Environment => "ran in",
         }
     }
 
@@ -103,6 +107,7 @@ impl OutputKind {
                 | OutputKind::CodeIdentity
                 | OutputKind::UnstoredFiles
                 | OutputKind::Trace
+                | OutputKind::Environment
         )
     }
 }

@@ -7,6 +7,7 @@ pub mod daemon;
 pub mod driver;
 mod eviction;
 pub mod executor;
+pub mod host_environment;
 pub mod logs;
 pub mod mutexes;
 pub mod parent_processes;

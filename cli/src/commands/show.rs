@@ -5,14 +5,19 @@ use std::time::Duration;
 use clap::Args;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
+use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::Digest;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{RunLogEntry, RunState, RunSummary, display};
+use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::clock;
+use dagmar_proto::v1;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
+use crate::render::environment;
 use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
@@ -50,6 +55,19 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
     Ok(Exit::Success)
 }
 
+/// The environment of the selected step, from its part of the run log.
+fn step_environment(
+    session: &Session,
+    target: &RunTarget,
+    blob: Digest,
+) -> Result<Option<HostEnvironment>, Error> {
+    let path = format_step_path(target.path.as_deref().unwrap_or_default());
+    let request = v1::GetRunLogRequest { run_id: target.run.to_string(), path, attempt: 0 };
+    let text: String = session.service.run_log_json(request)?.collect::<Result<_, _>>()?;
+    let run_log: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    Ok(HostEnvironment::from_json(&run_log["environments"][HostEnvironment::run_log_key(blob)]))
+}
+
 fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let (run, screen) = (&target.run, &session.out);
     let run_log = session.service.run_log(run)?;
@@ -58,12 +76,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let mut steps = StepTable::new(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let (mut filter, mut attempts) = (target.filter(), Vec::new());
+    let mut environment_blob = None;
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = &entry
                 && target.path.as_deref() == Some(&*node.path)
             {
                 attempts = runs::attempts(node, screen);
+                environment_blob = HostEnvironment::named_in(&node.outputs);
             }
             failures.push(&entry);
             metrics.push(&entry);
@@ -96,6 +116,11 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     lines.extend(steps.lines(index.as_ref(), screen));
     lines.extend(attempts);
+    if let Some(blob) = environment_blob
+        && let Some(found) = step_environment(session, target, blob)?
+    {
+        lines.extend([String::new(), environment::summary(&found)]);
+    }
     lines.extend(metrics.lines());
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());
     let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());

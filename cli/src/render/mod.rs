@@ -4,6 +4,7 @@ mod artifacts;
 pub mod catalog;
 pub mod coordinators;
 pub mod diff;
+pub mod environment;
 pub mod error;
 pub mod events;
 pub mod failed_items;

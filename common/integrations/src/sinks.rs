@@ -158,8 +158,10 @@ impl EndedRun<'_> {
         })?;
         let header = RunLogHeader { record: self.record, graph: &graph, code: self.code };
         let lister = StoreLister::new(self);
-        let mut writer =
+        let read_environment = |blob| self.read_environment(blob).ok().flatten();
+        let writer =
             RunLogWriter::begin(BufWriter::new(file), header, &lister).map_err(to_error)?;
+        let mut writer = writer.with_environments(&read_environment);
         for entry in (self.entries)() {
             writer.entry(entry?).map_err(to_error)?;
         }

@@ -9,8 +9,8 @@ use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapIt
 use super::{
     Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
     Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,
-    Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section, Shell,
-    StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
+    Placement, PythonEnvironment, PythonFunction, PythonPin, Resources, Return, ReturnKind,
+    Section, Shell, StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -67,6 +67,13 @@ pub fn decode_at_level(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
     assembler.push(bytes)?;
     assembler.check_level(level)?;
     assembler.finish().map(|(graph, _)| graph)
+}
+
+/// A line without a version gets an empty one, which the invariants refuse.
+fn pin_from_wire(pin: wire::PythonPin) -> PythonPin {
+    let packages = pin.packages.iter().map(|line| line.split_once("==").unwrap_or((line, "")));
+    let packages = packages.map(|(name, version)| (name.to_owned(), version.to_owned())).collect();
+    PythonPin { version: pin.version, packages }
 }
 
 pub(super) fn plugin_from_wire(text: String) -> Result<Plugin, DecodeError> {
@@ -219,8 +226,10 @@ fn task_to_wire(task: &Task) -> wire::Task {
         container: task.environment.container.clone().unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
         python_environment: task.environment.python.clone().map(|python| {
-            let PythonEnvironment { version, packages, requirements, lockfile } = python;
-            wire::PythonEnvironment { version, packages, requirements, lockfile }
+            let PythonEnvironment { version, packages, requirements, lockfile, pin } = python;
+            let pin = pin
+                .map(|pin| wire::PythonPin { packages: pin.requirements(), version: pin.version });
+            wire::PythonEnvironment { version, packages, requirements, lockfile, pin }
         }),
         returns: task.returns.iter().map(return_to_wire).collect(),
         catalog: (!task.catalog.is_empty()).then(|| catalog_to_wire(&task.catalog)),
@@ -368,8 +377,15 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             container: Some(message.container).filter(|image| !image.is_empty()),
             executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(|python| {
-                let wire::PythonEnvironment { version, packages, requirements, lockfile } = python;
-                PythonEnvironment { version, packages, requirements, lockfile }
+                let wire::PythonEnvironment { version, packages, requirements, lockfile, pin } =
+                    python;
+                PythonEnvironment {
+                    version,
+                    packages,
+                    requirements,
+                    lockfile,
+                    pin: pin.map(pin_from_wire),
+                }
             }),
         },
         returns: message.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,

@@ -283,7 +283,10 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         return Err("invalid container image name");
     }
     if let Some(python) = python {
-        let PythonEnvironment { version, packages, requirements, lockfile } = python;
+        let PythonEnvironment { version, packages, requirements, lockfile, pin } = python;
+        if pin.as_ref().is_some_and(|pin| !pin.is_valid()) {
+            return Err("the Python environment has a malformed pinned version");
+        }
         let mut texts = packages.iter().chain([requirements, lockfile]);
         let has_version = version.is_empty() || PythonEnvironment::is_version(version);
         if !has_version || texts.any(|text| text.contains('\0')) {

@@ -53,8 +53,9 @@ pub use propagate::propagate_between_tasks;
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use task::{
-    Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, Resources,
-    Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand, TaskEnvironment,
+    Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
+    Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
+    TaskEnvironment,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

@@ -244,6 +244,38 @@ pub struct PythonEnvironment {
     pub requirements: String,
     /// Likewise, a file that pins the versions of all packages.
     pub lockfile: String,
+    /// The versions to which this resolved in the run that is being reproduced.
+    pub pin: Option<PythonPin>,
+}
+
+/// The exact versions in a virtual environment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PythonPin {
+    /// Such as `3.12.4`.
+    pub version: String,
+    /// Versions by normalized name.
+    pub packages: std::collections::BTreeMap<String, String>,
+}
+
+impl PythonPin {
+    pub fn is_valid(&self) -> bool {
+        PythonEnvironment::is_version(&self.version)
+            && self.packages.iter().all(|(name, version)| Self::is_package(name, version))
+    }
+
+    /// Whether `name==version` means nothing else to an installer, such as an option or a URL.
+    pub fn is_package(name: &str, version: &str) -> bool {
+        let is_word = |text: &str, symbols: &[u8]| {
+            text.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || symbols.contains(&byte))
+        };
+        is_word(name, b"-") && is_word(version, b".+!_")
+    }
+
+    /// The packages as lines of a requirements file.
+    pub fn requirements(&self) -> Vec<String> {
+        self.packages.iter().map(|(name, version)| format!("{name}=={version}")).collect()
+    }
 }
 
 impl PythonEnvironment {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dagmar_common::data::BucketObject;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::VALUES_BYTES_MAX;
 
@@ -32,6 +33,23 @@ pub trait BlobSource {
             }
             _ => Error::storage("read", Path::new(&blob.to_string()), &error),
         })
+    }
+
+    /// Reads the environment of a step. None if the blob is lost, or holds something else: a run
+    /// can be inspected without it.
+    fn read_environment(&self, blob: Digest) -> Result<Option<HostEnvironment>, Error> {
+        match self.read_blob(blob) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes)
+                .ok()
+                .as_ref()
+                .and_then(HostEnvironment::from_json)),
+            Err(error)
+                if matches!(error.code, Code::NotFound | Code::Damaged | Code::BadProject) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Fails unless `files` fit on the disk of `dir`. `blobs` are the sizes of the blobs that hold

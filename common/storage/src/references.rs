@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dagmar_common::artifact::Artifact;
 use dagmar_common::data::{self, DataRef, FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::value::Value;
@@ -87,6 +88,10 @@ impl<'a> References<'a> {
     pub fn value(&mut self, key: &str, value: &Value) -> Result<(), Error> {
         if let Some(blob) = Trace::named_by(key, value) {
             return self.trace(blob);
+        }
+        if let Some(blob) = HostEnvironment::named_by(key, value) {
+            (self.visit)(BlobUse::Whole(blob));
+            return Ok(());
         }
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),

@@ -1,27 +1,96 @@
 //! The recorded environments of steps.
 
-use dagmar_common::error::Error;
+use std::collections::BTreeMap;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Graph, PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::Digest;
 use dagmar_common::record::{NodeRecord, RunRecord, Submission};
 use dagmar_storage::BlobSource;
 
 use crate::archive::Archive;
+use crate::images;
+use crate::inputs::task_at;
+use crate::steps::for_each_step;
 
 /// The environment of a step's last attempt; None if it was not recorded.
 pub fn of_step(
-    _blobs: &dyn BlobSource,
+    blobs: &dyn BlobSource,
     _record: &RunRecord,
-    _step: &NodeRecord,
+    step: &NodeRecord,
 ) -> Result<Option<HostEnvironment>, Error> {
-    Ok(None)
+    let blob = HostEnvironment::named_in(&step.outputs);
+    blob.map_or(Ok(None), |blob| blobs.read_environment(blob))
 }
 
 /// Makes the steps of a submission rebuild the managed environments of an archived run from their
-/// locks.
-pub fn pin(
-    _blobs: &dyn BlobSource,
-    _archive: &Archive,
-    _next: &mut Submission,
-) -> Result<(), Error> {
+/// locks. A step whose `python` has changed since is left alone.
+pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> Result<(), Error> {
+    let graph = graph::decode(&next.graph).map_err(|error| {
+        Error::new(Code::Damaged, format!("cannot read the graph of {}: {error}", next.run))
+    })?;
+    if graph.tasks.iter().all(|task| task.environment.python.is_none()) {
+        return Ok(());
+    }
+    let pins = recorded_pins(blobs, archive, &graph)?;
+    let mut graph = graph;
+    for (task, pin) in graph.tasks.iter_mut().zip(pins) {
+        if let Some((python, pin)) = task.environment.python.as_mut().zip(pin) {
+            python.pin = Some(pin);
+        }
+    }
+    next.graph = graph::encode(&graph).into();
     Ok(())
+}
+
+/// For each task of a graph, the versions with which it last ran. A task that never ran gets those
+/// of another with the same `python`.
+fn recorded_pins(
+    blobs: &dyn BlobSource,
+    archive: &Archive,
+    graph: &Graph,
+) -> Result<Vec<Option<PythonPin>>, Error> {
+    let run_log = archive.run_log()?;
+    let original = images::unpinned(run_log.decode_graph()?);
+    let mut by_blob = BTreeMap::<Digest, Option<PythonPin>>::new();
+    let mut by_task = BTreeMap::<&Task, _>::new();
+    let mut by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
+    for_each_step(run_log.entries, |step| {
+        let recorded = task_at(&original, &step.path).and_then(|it| it.environment.python.as_ref());
+        let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
+            return Ok(());
+        };
+        if !by_blob.contains_key(&blob) {
+            by_blob.insert(blob, read_pin(blobs, blob)?);
+        }
+        // The step may have failed to build its environment.
+        if by_blob[&blob].is_none() {
+            return Ok(());
+        }
+        by_definition.insert(recorded, blob);
+        let task =
+            task_at(graph, &step.path).filter(|it| definition(it).as_ref() == Some(recorded));
+        if let Some(task) = task {
+            let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
+            let latest = by_task.entry(task).or_insert(attempt);
+            *latest = attempt.max(*latest);
+        }
+        Ok(())
+    })?;
+    let pin_of = |task: &Task| {
+        let own = by_task.get(task).map(|(_, blob)| blob);
+        by_blob.get(own.or(by_definition.get(&definition(task)?))?)?.clone()
+    };
+    Ok(graph.tasks.iter().map(pin_of).collect())
+}
+
+/// The environment as the pipeline describes it.
+fn definition(task: &Task) -> Option<PythonEnvironment> {
+    Some(PythonEnvironment { pin: None, ..task.environment.python.clone()? })
+}
+
+fn read_pin(blobs: &dyn BlobSource, blob: Digest) -> Result<Option<PythonPin>, Error> {
+    let python = blobs.read_environment(blob)?.and_then(|environment| environment.python);
+    Ok(python.filter(|python| python.is_managed).and_then(|python| python.pin()))
 }

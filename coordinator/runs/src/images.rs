@@ -91,6 +91,7 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
 pub fn unpinned(mut graph: Graph) -> Graph {
     for task in &mut graph.tasks {
         task.environment.env.retain(|(name, _)| name != PINNED_IMAGE_VARIABLE);
+        task.environment.python.iter_mut().for_each(|python| python.pin = None);
     }
     graph
 }

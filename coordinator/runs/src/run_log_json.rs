@@ -56,7 +56,9 @@ fn write(
     };
     let header = RunLogHeader { record, graph: &graph, code: &record.context.code_identities };
     let lister = StoreLister::new(store);
-    let mut writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
+    let read_environment = |blob| store.read_environment(blob).ok().flatten();
+    let writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
+    let mut writer = writer.with_environments(&read_environment);
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(to_error))?;
     }

@@ -70,6 +70,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
         OutputKind::UnstoredFiles => v1::OutputKind::UnstoredFiles,
         OutputKind::CacheStatus => v1::OutputKind::CacheStatus,
         OutputKind::Trace => v1::OutputKind::Trace,
+        OutputKind::Environment => v1::OutputKind::Environment,
     }
 }
 

@@ -23,7 +23,6 @@ use crate::stages::{EndedTrial, names_data};
 use crate::supervisor::SupervisorMessage;
 use crate::task::{outputs, secrets};
 use crate::trial_records::RecordedProcess;
-use crate::virtual_environment::VirtualEnvironment;
 
 pub struct Listener {
     shared: Arc<Shared>,
@@ -174,10 +173,8 @@ impl Listener {
             }
         };
         self.shared.trials().cold_steps.record_status(running.fork_step, &status);
-        let environment = running.virtual_env.as_ref().and_then(VirtualEnvironment::identity);
-        outputs.extend(
-            environment.map(|packages| code_identity::output(code_identity::PACKAGES, &packages)),
-        );
+        let has_environment =
+            running.attempt.as_ref().is_none_or(|attempt| attempt.add_environment(&mut outputs));
         let failed = matches!(status, TrialStatus::Failed(_));
         let finished = self.shared.logs.finish(fence, exited.omitted, failed);
         let duration = Span(exited.duration_us);
@@ -193,6 +190,7 @@ impl Listener {
             last_lines: last_lines_with(&finished, &message).into(),
         };
         let publishes = running.publishes
+            || !has_environment
             || outputs::needs_catalog(&outcome.outputs)
             || outcome.outputs.iter().any(|output| names_data(output, &running.kinds))
             || running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());

@@ -40,6 +40,7 @@ use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
+use crate::task::variables::PROJECT;
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
@@ -294,6 +295,7 @@ impl TrialRunner {
         let attempt = self.attempts.as_ref().map(|it| it.begin(start, &mut own_variables));
         let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
         let attempt = attempt.transpose().map_err(write_failed)?;
+        self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
         let variables = &line.variables(&start.task, &self.environment, &secrets.variables);
         let pending = &mut trials.pending_requests;
         let prepared =
@@ -332,7 +334,6 @@ impl TrialRunner {
             masks: secrets.masks(),
             kinds: Arc::clone(&start.kinds),
             program: line.program,
-            virtual_env: line.virtual_env,
             fork_step: fork.flatten(),
             started_at: None,
             task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
@@ -342,6 +343,23 @@ impl TrialRunner {
         };
         trials.running.insert(fence, running);
         Ok(())
+    }
+
+    /// Starts to record a trial's environment, and points editable packages to its project.
+    fn add_python_environment(
+        &self,
+        attempt: Option<&Attempt>,
+        line: &CommandLine,
+        project: &Path,
+        variables: &mut PackedStrings,
+    ) {
+        let managed = line.virtual_env.as_ref();
+        if managed.is_some_and(|managed| managed.links_project) {
+            variables.push_entry(PROJECT, project.as_os_str().as_bytes());
+        }
+        if let Some((attempts, attempt)) = self.attempts.as_ref().zip(attempt) {
+            attempts.record_environment(attempt, &line.program, managed, project, variables);
+        }
     }
 
     fn command_line_for(

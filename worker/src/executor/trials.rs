@@ -24,7 +24,6 @@ use crate::task::environment::{Environments, ScopeKey};
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
 use crate::trial_records::TrialRecords;
-use crate::virtual_environment::VirtualEnvironment;
 
 /// A report of the executor on one of its trials.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,8 +88,6 @@ pub(super) struct RunningTrial {
     pub(super) masks: Option<Masks>,
     /// The name of the program, for messages.
     pub(super) program: String,
-    /// The virtual environment that was built for its task.
-    pub(super) virtual_env: Option<VirtualEnvironment>,
     /// The step that it belongs to, if its process can be a fork.
     pub(super) fork_step: Option<StepKey>,
     pub(super) started_at: Option<WallTime>,

@@ -26,6 +26,7 @@ use serde_json::json;
 use tracing::warn;
 
 use super::data_socket::DataSocket;
+use super::environment_records::Recording;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
 use crate::task::parameters::{self, Parameters};
@@ -50,6 +51,7 @@ const FREE_DIRS_MAX: usize = 256;
 
 pub struct Attempt {
     pub(super) start: StartTrial,
+    pub(super) environment: OnceLock<Arc<Recording>>,
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     /// The parameters in which paths have replaced references.
     substituted: OnceLock<Parameters>,
@@ -120,8 +122,15 @@ impl AttemptTable {
     pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
         let new = || {
             let (inputs, substituted, has_undeclared_inputs, staging_failure) = Default::default();
-            let start = start.clone();
-            Arc::new(Attempt { start, inputs, substituted, has_undeclared_inputs, staging_failure })
+            let (start, environment) = (start.clone(), OnceLock::new());
+            Arc::new(Attempt {
+                start,
+                environment,
+                inputs,
+                substituted,
+                has_undeclared_inputs,
+                staging_failure,
+            })
         };
         lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
     }

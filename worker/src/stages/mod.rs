@@ -10,6 +10,7 @@ mod catalog_put;
 mod checkpoints;
 mod copy_pool;
 mod data_socket;
+mod environment_records;
 mod extra_threads;
 mod fetching;
 mod inputs;

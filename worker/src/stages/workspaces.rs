@@ -28,6 +28,7 @@ use super::attempts::{AttemptTable, PUT_LINKS_SUBDIR};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
+use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
@@ -84,6 +85,7 @@ pub struct Workspaces {
     pub(super) results: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
+    pub(super) recordings: Recordings,
     /// The owner of prepared workspaces, if that is not the user of this process.
     pub(super) run_as: Option<RunAs>,
     projects: Mutex<HashMap<Digest, Project>>,
@@ -120,6 +122,7 @@ impl Workspaces {
                 workspaces.with_file_name("inputs"),
                 settings.cache_bytes_max,
             ),
+            recordings: Recordings::default(),
             run_as: None,
             projects: Mutex::default(),
             secret_caches: Arc::default(),
@@ -281,6 +284,7 @@ impl Workspaces {
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) -> Outcome {
+        self.publish_environment(&mut outcome);
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
         outcome.outputs.retain(|output| {
@@ -295,9 +299,9 @@ impl Workspaces {
             Err(error) => {
                 let text = error_text("cannot store artifacts", &error);
                 let masked = ended.masks.as_ref().map(|masks| masks.mask_str(&text));
+                outcome.outputs.retain(|output| OutputKind::Environment.matches(&output.key));
                 Outcome {
                     status: TrialStatus::Failed(ExitReason::InvalidOutput),
-                    outputs: Vec::new(),
                     last_lines: masked.unwrap_or(text).into(),
                     ..outcome
                 }

@@ -22,7 +22,7 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 36] = package![
+const PACKAGE: [(&str, &str); 37] = package![
     "__init__.py",
     "_aliases.py",
     "_catalog.py",
@@ -31,6 +31,7 @@ const PACKAGE: [(&str, &str); 36] = package![
     "_compat.py",
     "_data.py",
     "_edges.py",
+    "_environment.py",
     "_errors.py",
     "_events.py",
     "_forkserver/__init__.py",

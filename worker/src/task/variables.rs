@@ -17,12 +17,19 @@ pub const SCRATCH: &str = "DAGMAR_SCRATCH";
 pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 
+/// The file in which the Python SDK describes a container, or the host of an executor plugin.
+pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
+/// The directory in which a managed environment finds the editable packages of the project.
+pub const PROJECT: &str = "DAGMAR_PROJECT";
+
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 25] = [
+pub const RESERVED: [&str; 27] = [
     ON_CLUSTER,
     SCRATCH,
     DATA_SOCKET,
     DATA_TOKEN,
+    ENVIRONMENT_REPORT,
+    PROJECT,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

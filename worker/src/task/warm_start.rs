@@ -114,7 +114,7 @@ fn step_of(name: &TrialName) -> StepKey {
 }
 
 /// The files by which a shim in PATH chooses a version of Python, up to the directory `top`.
-fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
+pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
     let dirs = directory.ancestors().take_while(|dir| dir.starts_with(top));
     let read = |file: &Path| untrusted_files::read(file, VERSION_FILE_BYTES_MAX).ok();
     let nearest = |name| dirs.clone().find_map(|dir| read(&dir.join(name)));

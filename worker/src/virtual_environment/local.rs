@@ -22,8 +22,15 @@ const HASHED_BYTES_MAX: u64 = 4 << 20;
 /// A directory or an archive with a package.
 pub struct LocalPackage {
     pub path: PathBuf,
-    /// Whether the environment points to the directory, and has no copy.
-    pub is_linked: bool,
+    /// None if the environment has a copy of the package.
+    pub link: Option<PackageLink>,
+}
+
+/// How an environment points to the directory of an editable package.
+pub enum PackageLink {
+    Absolute,
+    /// By this path in the project of each step.
+    Relative(PathBuf),
 }
 
 impl LocalPackage {
@@ -39,7 +46,7 @@ impl LocalPackage {
         let path = project.join(name);
         let is_path = (editable.is_some() || name.contains(['.', '/'])) && path.exists();
         let is_linked = editable.is_some() && !(is_copy && path.starts_with(project));
-        is_path.then_some(LocalPackage { path, is_linked })
+        is_path.then_some(LocalPackage { path, link: is_linked.then_some(PackageLink::Absolute) })
     }
 
     /// A text that changes whenever the package has to be installed again.
@@ -47,12 +54,14 @@ impl LocalPackage {
         if !self.path.is_dir() {
             return hash_file(&self.path);
         }
-        if !self.is_linked {
-            return hash_sources(&self.path, false);
-        }
+        let location = match &self.link {
+            None => return hash_sources(&self.path, false),
+            Some(PackageLink::Absolute) => self.path.canonicalize()?,
+            Some(PackageLink::Relative(path)) => path.clone(),
+        };
         let metadata =
             METADATA_FILES.map(|name| hash_file(&self.path.join(name)).unwrap_or_default());
-        Ok(format!("{}\n{}", self.path.canonicalize()?.display(), metadata.concat()))
+        Ok(format!("{}\n{}", location.display(), metadata.concat()))
     }
 }
 

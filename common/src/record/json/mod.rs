@@ -7,6 +7,7 @@ mod step_index;
 mod summary;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 pub use summary::write_summary;
@@ -16,6 +17,8 @@ pub use self::step_index::StepIndex;
 use super::artifacts::ArtifactLister;
 use super::{CodeIdentity, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold};
 use crate::graph::Graph;
+use crate::host_environment::HostEnvironment;
+use crate::ids::Digest;
 use crate::time::WallTime;
 
 /// The data for the header and the trailer of a run log.
@@ -34,7 +37,13 @@ pub struct RunLogWriter<'a, W> {
     lister: &'a dyn ArtifactLister,
     /// Composites and frames whose JSON objects are still open, outermost first.
     open: Vec<OpenObject>,
+    /// The environments that the steps so far refer to.
+    environments: BTreeSet<Digest>,
+    read_environment: ReadEnvironment<'a>,
 }
+
+/// Reads an environment from the catalog; None if it is not there.
+pub type ReadEnvironment<'a> = &'a dyn Fn(Digest) -> Option<HostEnvironment>;
 
 enum OpenObject {
     /// A composite whose `branches` are being written; its remaining fields follow them.
@@ -66,7 +75,14 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             names: StepIndex::of(header.graph),
             lister,
             open: Vec::new(),
+            environments: BTreeSet::new(),
+            read_environment: &|_| None,
         })
+    }
+
+    /// Without this, the environments of steps are written as `null`.
+    pub fn with_environments(self, read_environment: ReadEnvironment<'a>) -> Self {
+        RunLogWriter { read_environment, ..self }
     }
 
     pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
@@ -83,6 +99,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         let record = self.header.record;
         step::write_parameters(&mut self.json, "parameters", &record.final_parameters)?;
         run_config::write(&mut self.json, self.header)?;
+        self.write_environments()?;
         self.json.field("generation", record.generation)?;
         self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;
@@ -98,7 +115,21 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json.finish()
     }
 
+    fn write_environments(&mut self) -> io::Result<()> {
+        if self.environments.is_empty() {
+            return Ok(());
+        }
+        self.json.object_field("environments")?;
+        for blob in &self.environments {
+            let environment = (self.read_environment)(*blob).map(|it| it.to_json());
+            self.json.key(&HostEnvironment::run_log_key(*blob))?;
+            self.json.value(&environment.unwrap_or_default())?;
+        }
+        self.json.end_object()
+    }
+
     fn node(&mut self, node: NodeRecord) -> io::Result<()> {
+        self.environments.extend(HostEnvironment::named_in(&node.outputs));
         let parent = node.path.rsplit_once('.').map(|(parent, _)| parent);
         self.close_until(|open| match (open, parent) {
             (Some(OpenObject::Frame { path }), Some(parent)) => &**path == parent,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::graph::{Function, NodeKind, StepArgument};
+use crate::host_environment::HostEnvironment;
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::artifacts::ArtifactLister;
@@ -88,6 +89,9 @@ pub(super) fn write_tail<W: Write>(
         node.outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name))
     {
         json.field("cache", cache_status.raw_json())?;
+    }
+    if let Some(blob) = HostEnvironment::named_in(&node.outputs) {
+        json.text_field("environment", &HostEnvironment::run_log_key(blob))?;
     }
     if let Some(decision) = &node.approval {
         json.object_field("approval")?;

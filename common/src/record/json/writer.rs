@@ -51,6 +51,17 @@ impl<W: Write> JsonWriter<W> {
         write!(self.out, "{json}")
     }
 
+    /// Writes a value with each field of its objects on a line of its own.
+    pub fn value(&mut self, value: &serde_json::Value) -> io::Result<()> {
+        let Some(fields) = value.as_object() else { return self.raw(value) };
+        self.begin_object()?;
+        for (name, field) in fields {
+            self.key(name)?;
+            self.value(field)?;
+        }
+        self.end_object()
+    }
+
     pub fn text_field(&mut self, name: &str, text: &str) -> io::Result<()> {
         self.key(name)?;
         self.text(text)

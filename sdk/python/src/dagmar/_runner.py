@@ -63,6 +63,7 @@ def main() -> None:
     global has_started
     mode, target, aliases, *arguments = sys.argv[1:]
     sys.argv = [target]
+    _use_environment()
     _enter_project()
     if aliases:
         from dagmar._aliases import install_aliases
@@ -139,6 +140,17 @@ _MODES = {"function": _run_function, "reducer": _run_reducer, "notebook": _run_n
 
 def _parse_returns(declarations: list[str]) -> list[tuple[str, str]]:
     return [declaration.rpartition("=")[::2] for declaration in declarations]
+
+
+def _use_environment() -> None:
+    """Completes what the worker cannot do from outside of the interpreter."""
+    # A fork server starts without a project, so a managed environment could not link one yet.
+    if (link := sys.modules.get("_dagmar_project")) and b"DAGMAR_PROJECT" in ENVIRONMENT:
+        link.activate(os.fsdecode(ENVIRONMENT[b"DAGMAR_PROJECT"]))
+    if file := ENVIRONMENT.get(b"DAGMAR_ENVIRONMENT_REPORT"):
+        from dagmar import _environment
+
+        _environment.report(os.fsdecode(file))
 
 
 def _enter_project() -> None:

@@ -174,7 +174,6 @@ pub(in crate::executor) fn restore_running(
         returns: start.map(|start| start.task.returns.clone()).unwrap_or_default(),
         kinds: start.map(|start| start.kinds.clone()).unwrap_or_default(),
         program: start.map(|start| program_of(&start.task)).unwrap_or_default(),
-        virtual_env: None,
         fork_step: None,
         started_at: None,
         task_and_dir: start

@@ -959,8 +959,8 @@ pub const PYTHON: Keys = Keys {
         key(
             "lockfile",
             Text,
-            "A file that pins every package, as written by `pip freeze` or `uv pip compile`. \
-             Cannot be combined with `requirements`.",
+            "A file that pins every package: `uv.lock`, `pylock.toml`, or the output of `pip freeze` \
+             or `uv pip compile`. With `uv.lock` the project itself is installed too. Cannot be combined with `requirements`.",
         ),
     ],
     ..Keys::new(

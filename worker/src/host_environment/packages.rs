@@ -1,0 +1,63 @@
+//! Installed Python packages, read from the names of their metadata directories.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::untrusted_files;
+
+/// A step can fill a directory with any number of names.
+const PACKAGES_MAX: usize = 10_000;
+const METADATA_BYTES_MAX: u64 = 1 << 20;
+
+/// Versions by normalized name. The first directory wins, as for an import.
+pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
+    let mut packages = BTreeMap::new();
+    let found = dirs.iter().flat_map(|dir| entries(dir)).filter_map(|path| read_entry(&path));
+    for (name, version) in found.take(PACKAGES_MAX) {
+        packages.entry(name).or_insert(version);
+    }
+    packages
+}
+
+/// The directories of packages in a virtual environment.
+pub fn site_dirs(environment: &Path) -> Vec<PathBuf> {
+    let libraries = entries(&environment.join("lib")).into_iter();
+    libraries.map(|python| python.join("site-packages")).filter(|dir| dir.is_dir()).collect()
+}
+
+/// The paths in a directory, sorted; none if it cannot be read.
+pub fn entries(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
+pub(super) fn parse_entry(entry: &str) -> Option<(String, String)> {
+    let stem = entry.strip_suffix(".dist-info").or_else(|| entry.strip_suffix(".egg-info"))?;
+    let mut parts = stem.split('-');
+    let (name, version) = (parts.next()?, parts.next()?);
+    // pip renames a package to `~andas` while it removes it.
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        .then(|| (normalize(name), version.to_owned()))
+}
+
+fn read_entry(path: &Path) -> Option<(String, String)> {
+    let entry = path.file_name()?.to_str()?;
+    parse_entry(entry).or_else(|| {
+        // Debian and `setup.py develop` leave the version out of the name.
+        let name = entry.strip_suffix(".egg-info")?;
+        let metadata = untrusted_files::read(&path.join("PKG-INFO"), METADATA_BYTES_MAX).ok()?;
+        let metadata = String::from_utf8_lossy(&metadata);
+        let version = metadata.lines().find_map(|line| line.strip_prefix("Version: "))?;
+        parse_entry(&format!("{name}-{version:.64}.egg-info"))
+    })
+}
+
+/// A name as PEP 503 normalizes it.
+fn normalize(name: &str) -> String {
+    let words = name.split(['-', '_', '.']).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-").to_ascii_lowercase()
+}

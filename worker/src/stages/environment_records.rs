@@ -1,0 +1,158 @@
+//! Stores the environment of each attempt in the catalog. An outcome carries only its hash.
+//!
+//! The first step of a run that uses an interpreter starts a *recording*, which proceeds on a thread
+//! of its own while the step runs. Later steps share it for as long as nothing is installed. A step
+//! that ends before its recording waits for it in the publishing stage.
+
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use dagmar_common::error::Error;
+use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::lease::{Outcome, OutputValue};
+use dagmar_daemon::spawn_thread;
+use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::sync::lock;
+use tracing::{debug, warn};
+
+use super::workspaces::Workspaces;
+use super::{Attempt, Attempts};
+use crate::host_environment::{EnvironmentSource, StepLocation, Watched};
+use crate::task::variables::ENVIRONMENT_REPORT;
+use crate::virtual_environment::{self, VirtualEnvironment};
+
+/// In a scratch directory: the SDK's description of a container, or of the host of a plugin.
+const REPORT_FILE: &str = ".dagmar/environment.json";
+/// Beyond this number, all recordings are made again.
+const RECORDINGS_MAX: usize = 1_024;
+
+/// The recordings that further steps can share. Each run stores the blob anew, since only a run
+/// that names it keeps it from being collected.
+#[derive(Default)]
+pub(super) struct Recordings(Mutex<HashMap<(RunNo, EnvironmentSource), Arc<Recording>>>);
+
+pub(super) struct Recording {
+    source: EnvironmentSource,
+    project: PathBuf,
+    is_copy: bool,
+    report: PathBuf,
+    /// The inner None: the environment is unknown, or could not be stored.
+    result: OnceLock<Option<(Digest, Watched)>>,
+}
+
+impl Recording {
+    fn can_be_shared(&self) -> bool {
+        let is_current = |(_, watched): &(Digest, Watched)| watched.is_unchanged();
+        self.result.get().is_none_or(|result| result.as_ref().is_some_and(is_current))
+    }
+}
+
+impl Attempt {
+    /// Adds the environment to the sorted outputs. Returns false if it is not recorded yet.
+    pub fn add_environment(&self, outputs: &mut Vec<OutputValue>) -> bool {
+        let Some(recording) = self.environment.get() else { return true };
+        let Some(result) = recording.result.get() else { return false };
+        if let Some((blob, _)) = result {
+            let output = HostEnvironment::output(*blob);
+            if let Err(index) = outputs.binary_search_by(|other| other.key.cmp(&output.key)) {
+                outputs.insert(index, output);
+            }
+        }
+        true
+    }
+}
+
+impl Attempts {
+    /// Starts to record the environment of an attempt that is about to run `program`, and adds the
+    /// variables that this needs.
+    pub fn record_environment(
+        &self,
+        attempt: &Attempt,
+        program: &str,
+        managed: Option<&VirtualEnvironment>,
+        project: &Path,
+        variables: &mut PackedStrings,
+    ) {
+        let (workspaces, start) = (&self.0, &attempt.start);
+        let source = EnvironmentSource::of(&start.task, program, managed);
+        let new = |source: &EnvironmentSource| {
+            Arc::new(Recording {
+                source: source.clone(),
+                project: project.to_owned(),
+                is_copy: !workspaces.is_in_place(start),
+                report: workspaces.attempts.scratch_dir(start.fence).join(REPORT_FILE),
+                result: OnceLock::new(),
+            })
+        };
+        // These can be described only after the step has ended.
+        let is_reported = matches!(source, EnvironmentSource::Reported { .. });
+        if is_reported || managed.is_some_and(|managed| !managed.is_built) {
+            let recording = attempt.environment.get_or_init(|| new(&source));
+            if is_reported {
+                variables.push_entry(ENVIRONMENT_REPORT, recording.report.as_os_str().as_bytes());
+            }
+            return;
+        }
+        let (key, mut recordings) = ((start.name.run, source), lock(&workspaces.recordings.0));
+        if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {
+            attempt.environment.get_or_init(|| shared.clone());
+            return;
+        }
+        if recordings.len() >= RECORDINGS_MAX {
+            recordings.clear();
+        }
+        let recording = attempt.environment.get_or_init(|| new(&key.1)).clone();
+        recordings.insert(key, recording.clone());
+        let workspaces = workspaces.clone();
+        if let Err(error) = spawn_thread("environment", move || workspaces.complete(&recording)) {
+            debug!("{error}; recording the environment when the step has ended");
+        }
+    }
+}
+
+impl Workspaces {
+    /// Adds the environment to the outcome of an ended attempt, and waits for it if necessary.
+    pub(super) fn publish_environment(&self, outcome: &mut Outcome) {
+        let Some(attempt) = self.attempts.get(outcome.fence) else { return };
+        if let Some(recording) = attempt.environment.get() {
+            self.complete(recording);
+        }
+        attempt.add_environment(&mut outcome.outputs);
+    }
+
+    fn complete(&self, recording: &Recording) {
+        recording.result.get_or_init(|| {
+            let inherited = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+            let fallback = self.directory.parent().unwrap_or(&self.directory);
+            let location = StepLocation {
+                project: &recording.project,
+                is_copy: recording.is_copy,
+                report: &recording.report,
+                inherited,
+                probe_cache: &virtual_environment::cache_dir(inherited, fallback)
+                    .with_file_name("interpreters"),
+            };
+            let mut watched = Watched::default();
+            let environment = recording.source.describe(location, &mut watched)?;
+            let warn = |error: &Error| warn!("cannot record the environment of a step: {error}");
+            Some((self.store_environment(&environment).inspect_err(warn).ok()?, watched))
+        });
+    }
+
+    fn store_environment(&self, environment: &HostEnvironment) -> Result<Digest, Error> {
+        let (store, bytes) = (self.store()?, environment.to_json().to_string().into_bytes());
+        let blob = Digest::of(&bytes);
+        if store.read(blob).is_err() || !store.renew(blob) {
+            let mut writer = store.writer()?;
+            writer.add_open_file(&bytes[..], Path::new("the description of the environment"))?;
+            writer.commit()?;
+        }
+        if let Some(remote) = &self.remote {
+            remote.send(store, &[blob])?;
+        }
+        Ok(blob)
+    }
+}

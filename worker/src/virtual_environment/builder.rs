@@ -1,0 +1,249 @@
+//! The builder: creates a virtual environment and installs its packages, with uv or with pip.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+
+use dagmar_storage::files::{AtomicFile, Durability};
+use rustix::fs::{FlockOperation, flock};
+
+use super::lockfile::LockFormat;
+use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
+use crate::host_environment::packages::site_dirs;
+use crate::remove_dir::remove_all;
+use crate::run_as;
+
+/// The exit code of a step whose environment could not be built.
+const BUILD_FAILED_EXIT_CODE: u8 = 125;
+
+/// The module that resolves editable packages in the project of each step. The SDK knows its name.
+const PROJECT_LINK_FILE: &str = "_dagmar_project.py";
+const PROJECT_LINK_SOURCE: &str = include_str!("project_link.py");
+
+struct Builder<'a> {
+    environment: &'a VirtualEnvironment,
+    has_uv: bool,
+}
+
+impl VirtualEnvironment {
+    /// Builds the environment, unless another step did so meanwhile.
+    fn build(&self) -> Result<(), String> {
+        let _lock = self.lock().map_err(|error| self.describe_error(&error))?;
+        if self.is_complete() {
+            return Ok(());
+        }
+        let has_uv = run_as::command("uv").arg("--version").output().is_ok();
+        if let Some(file) = self.file.as_ref().filter(|_| self.format.is_some() && !has_uv) {
+            return Err(format!(
+                "installing from {} needs uv, which is not in PATH; install it on this host, or \
+                 write a requirements file with `uv export` and use that as `lockfile`",
+                file.file_name().unwrap_or_default().display()
+            ));
+        }
+        eprintln!("building the Python environment {}", self.dir.display());
+        let builder = Builder { environment: self, has_uv };
+        builder.create()?;
+        builder.install()?;
+        builder.copy_local_packages()?;
+        builder.link_project()?;
+        builder.finish().map_err(|error| self.describe_error(&error))
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        // Another user who could open the lock could hold it.
+        let parent = self.dir.parent().unwrap_or(&self.dir);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+        let path = self.dir.with_extension("lock");
+        // Opening a named pipe would block every step that needs this environment.
+        if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_file()) {
+            fs::remove_file(&path)?;
+        }
+        let lock = File::options().create(true).append(true).mode(0o600).open(path)?;
+        flock(&lock, FlockOperation::LockExclusive)?;
+        Ok(lock)
+    }
+
+    fn describe_error(&self, error: &io::Error) -> String {
+        format!("{}: {error}", self.dir.display())
+    }
+}
+
+impl Builder<'_> {
+    /// Creates an empty environment, with the Python that is closest to the pinned one.
+    fn create(&self) -> Result<(), String> {
+        let VirtualEnvironment { pin, version, .. } = self.environment;
+        if let Some(pinned) = pin.as_ref().map(|pin| pin.version.as_str()) {
+            let minor = pinned.split('.').take(2).collect::<Vec<_>>().join(".");
+            // Only uv can look for a patch version.
+            if self.has_uv && self.create_with(pinned).is_ok() || self.create_with(&minor).is_ok() {
+                return Ok(());
+            }
+            eprintln!("dagmar: Python {pinned} is unavailable; using another version");
+        }
+        self.create_with(version)
+    }
+
+    fn create_with(&self, version: &str) -> Result<(), String> {
+        let dir = &self.environment.dir;
+        if dir.exists() {
+            remove_all(dir).map_err(|error| self.environment.describe_error(&error))?;
+        }
+        let mut create = match (self.has_uv, version) {
+            (true, "") => command("uv", &["venv", "--quiet"]),
+            (true, version) => command("uv", &["venv", "--quiet", "--python", version]),
+            (false, "") => command("python3", &["-m", "venv"]),
+            (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
+        };
+        // uv reads `requires-python` and `.python-version` there.
+        create.current_dir(self.uv_project().unwrap_or(Path::new(".")));
+        run("create the virtual environment", create.arg(dir).env_remove(VIRTUAL_ENV))
+    }
+
+    /// The directory of the `uv.lock`, if the packages come from one.
+    fn uv_project(&self) -> Option<&Path> {
+        let VirtualEnvironment { file, format, .. } = self.environment;
+        file.as_ref().filter(|_| *format == Some(LockFormat::Uv))?.parent()
+    }
+
+    fn install(&self) -> Result<(), String> {
+        let environment = self.environment;
+        if let Some(project) = self.uv_project() {
+            return self.sync(project);
+        }
+        if environment.file.is_none() && environment.packages.is_empty() {
+            return Ok(());
+        }
+        let mut pip = self.installer();
+        let omits_dependencies = environment.is_locked && environment.format.is_none();
+        pip.args(omits_dependencies.then_some("--no-deps")).args(&environment.packages);
+        pip.args(environment.file.iter().flat_map(|file| [OsStr::new("-r"), file.as_os_str()]));
+        // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
+        if let Some(pin) = environment.pin.as_ref().filter(|_| !environment.is_exact) {
+            let constraints = environment.dir.join("dagmar-constraints.txt");
+            let lines = pin.packages.iter().map(|(name, version)| format!("{name}=={version}\n"));
+            fs::write(&constraints, lines.collect::<String>())
+                .map_err(|error| environment.describe_error(&error))?;
+            return run("install the recorded package versions", pip.arg("-c").arg(constraints));
+        }
+        run("install the packages", &mut pip)
+    }
+
+    fn sync(&self, project: &Path) -> Result<(), String> {
+        let uv = |arguments: &[&str]| {
+            let mut uv = command("uv", arguments);
+            uv.arg("--python").arg(self.environment.interpreter()).current_dir(project);
+            uv.env("UV_PROJECT_ENVIRONMENT", &self.environment.dir).env_remove("UV_FROZEN");
+            uv
+        };
+        run("install the packages", &mut uv(&["sync", "--locked", "--all-packages"])).map_err(
+            |failure| {
+                let is_current =
+                    uv(&["lock", "--check"]).output().is_ok_and(|it| it.status.success());
+                if is_current {
+                    return failure;
+                }
+                "cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it"
+                    .to_owned()
+            },
+        )
+    }
+
+    /// Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
+    /// setuptools trusts the directory `build` of a package unless it is given another one.
+    fn copy_local_packages(&self) -> Result<(), String> {
+        let VirtualEnvironment { dir, copied, .. } = self.environment;
+        for (number, package) in copied.iter().enumerate() {
+            let settings = dir.join("setuptools.cfg");
+            let text = format!("[build]\nbuild_base = {}/build/{number}\n", dir.display());
+            fs::write(&settings, text).map_err(|error| self.environment.describe_error(&error))?;
+            let mut pip = self.installer();
+            pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
+            run("install the packages", pip.arg(package))?;
+        }
+        Ok(())
+    }
+
+    fn link_project(&self) -> Result<(), String> {
+        let environment = self.environment;
+        for site in site_dirs(&environment.dir).iter().filter(|_| environment.links_project) {
+            let module = site.join(PROJECT_LINK_FILE);
+            fs::write(&module, PROJECT_LINK_SOURCE)
+                .map_err(|error| environment.describe_error(&error))?;
+            let mut python = run_as::command(environment.interpreter());
+            run(
+                "link the project",
+                python.arg("-I").arg(module).current_dir(&environment.project),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn installer(&self) -> Command {
+        let python = self.environment.interpreter();
+        let mut pip = run_as::command(if self.has_uv { Path::new("uv") } else { &python });
+        if self.has_uv {
+            pip.args(["pip", "install", "--python"]).arg(&python)
+        } else {
+            pip.args(["-m", "pip", "install", "--disable-pip-version-check"])
+        };
+        pip.current_dir(&self.environment.project);
+        pip
+    }
+
+    /// Marks the environment as complete.
+    fn finish(&self) -> io::Result<()> {
+        let dir = &self.environment.dir;
+        // uv installs no pip, and steps would find the one of another Python.
+        for pip in ["bin/pip", "bin/pip3"].map(|name| dir.join(name)) {
+            if self.has_uv && !pip.exists() {
+                fs::write(&pip, "#!/bin/sh\nexec uv pip \"$@\"\n")?;
+                fs::set_permissions(&pip, fs::Permissions::from_mode(0o755))?;
+            }
+        }
+        let mut python = run_as::command(self.environment.interpreter());
+        let version =
+            python.args(["-IS", "-c", "import sys; print(sys.version.split()[0])"]).output()?;
+        if !version.status.success() {
+            return Err(io::Error::other(String::from_utf8_lossy(&version.stderr).into_owned()));
+        }
+        fs::write(dir.join(HASHES_FILE), serde_json::to_vec(&integrity::hashes(dir))?)?;
+        AtomicFile::write(&dir.join(VERSION_FILE), &version.stdout, Durability::None).map(drop)
+    }
+}
+
+fn command(program: &str, arguments: &[&str]) -> Command {
+    let mut command = run_as::command(program);
+    command.args(arguments);
+    command
+}
+
+/// Runs a command whose output goes into the log of the step.
+fn run(action: &str, command: &mut Command) -> Result<(), String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    // The build logs to stderr, so that stdout holds only the step's own output.
+    let result = command.stdin(Stdio::null()).stdout(io::stderr()).status();
+    match result {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(format!("failed to {action}; see the output above")),
+        Err(error) => Err(format!("cannot start {program}: {error}; check that it is installed")),
+    }
+}
+
+/// Builds the environment that the first argument describes, and becomes the step.
+pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let description = arguments.next().unwrap_or_default();
+    let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
+        .map_err(|error| format!("invalid environment specification: {error}"))
+        .and_then(|environment| environment.build());
+    let reason = match (built, arguments.next()) {
+        (Err(reason), _) => reason,
+        (Ok(()), None) => "no command to run".to_owned(),
+        (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
+    };
+    eprintln!("dagmar: cannot set up the Python environment for this step: {reason}");
+    ExitCode::from(BUILD_FAILED_EXIT_CODE)
+}

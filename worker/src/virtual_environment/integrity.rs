@@ -1,0 +1,43 @@
+//! Detects packages that were removed from an environment, or changed, after it was built.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Read;
+use std::path::Path;
+
+use dagmar_common::ids::Digest;
+use dagmar_storage::hash;
+
+use crate::host_environment::packages::{entries, site_dirs};
+use crate::untrusted_files;
+
+/// The file in which an installer records the hash of each file of a package.
+const RECORD: &str = "RECORD";
+/// Only this much of such a file is hashed. Real ones have a few megabytes at most.
+const RECORD_BYTES_MAX: u64 = 64 << 20;
+
+/// A hash for each entry of the site directories, by name.
+pub type PackageHashes = BTreeMap<String, String>;
+
+/// Covers the names and sizes of the files at the top of each package, and the installer's record.
+pub fn hashes(environment: &Path) -> PackageHashes {
+    let packages = site_dirs(environment).into_iter().flat_map(|dir| entries(&dir));
+    let packages = packages.filter(|path| !path.ends_with("__pycache__")).map(|package| {
+        let files = entries(&package).into_iter().chain([package.clone()]);
+        let lines: String = files.filter_map(|file| describe(&file)).collect();
+        (name_of(&package), Digest::of(lines.as_bytes()).to_string())
+    });
+    packages.collect()
+}
+
+fn describe(file: &Path) -> Option<String> {
+    let size = fs::metadata(file).ok().filter(|metadata| !metadata.is_dir())?.len();
+    let record = file.ends_with(RECORD).then(|| untrusted_files::open(file).ok()).flatten();
+    let record = record.and_then(|record| hash(record.take(RECORD_BYTES_MAX)).ok());
+    let record = record.map(|hash| hash.to_string()).unwrap_or_default();
+    Some(format!("{} {size} {record}\n", name_of(file)))
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
