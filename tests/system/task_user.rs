@@ -25,7 +25,7 @@ fn python_packages_are_listed_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
     install(&cluster, "python3", &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"));
-    assert_succeeds(&cluster, "steps: {a: {cache: true, command: 'python3 x.py'}}");
+    assert_succeeds(&cluster, "steps: {a: {command: 'python3 x.py'}}");
     let identities = cluster.project.read("host/ran");
     let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
     assert!(!identities.is_empty() && identities.lines().all(is_nobody), "{identities}");
@@ -54,20 +54,16 @@ fn a_secret_cannot_be_read_from_the_process_of_the_worker() {
 }
 
 #[test]
-fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
+fn the_run_log_lists_no_packages_that_the_task_user_cannot_read() {
     let cluster = cluster_with_task_user(&[], &[]);
-    let packages = "host/closed/lib/python3/site-packages";
-    fs::create_dir_all(cluster.project.path(packages)).expect("the directory is writable");
-    set_mode(&cluster.project.path("host/closed"), 0o700);
-    cluster.project.write(&format!("{packages}/confidential.py"), "");
-    install(&cluster, "python3", "echo 3.12; echo HOST/closed/lib/python3/site-packages");
-    for command in ["python3 x.py", "HOST/closed/bin/python x.py || true"] {
-        assert_succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
+    for package in ["host/closed/confidential-1.dist-info", "host/open/public-1.dist-info"] {
+        fs::create_dir_all(cluster.project.path(package)).expect("the directory is writable");
     }
-    // Cache keys are stored as JSON on the coordinator, and run logs name their changed parts.
-    let mut grep = Command::new("grep");
-    let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
-    assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
+    set_mode(&cluster.project.path("host/closed"), 0o700);
+    install(&cluster, "python3", "echo 3.12; echo $0; echo HOST/closed; echo HOST/open");
+    assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
+    let run_log = cluster.dagmar(&["show", "@latest", "-o", "json"]).out;
+    assert!(run_log.contains("\"public\"") && !run_log.contains("confidential"), "{run_log}");
 }
 
 #[test]

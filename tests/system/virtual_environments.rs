@@ -1,9 +1,13 @@
 //! Virtual environments that workers build for Python steps.
 
+use std::fs;
+use std::process::Command;
+
 use serde_json::Value as Json;
 
+use crate::support::assertions::{assert_exit, assert_success, stdout_of};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, run_with_input};
-use crate::tools::require_python;
+use crate::tools::{require_program, require_python};
 
 /// Writes a package with one module, so that no package index is needed.
 const PACKAGE: &str = r#"
@@ -33,6 +37,10 @@ fn run(project: &TestProject, name: &str) -> CommandOutput {
     RunningCommand::start(command).wait()
 }
 
+fn environment<'a>(run_log: &'a Json, step: &str) -> &'a Json {
+    &run_log["environments"][run_log["steps"][step]["environment"].as_str().expect(step)]
+}
+
 #[test]
 fn an_environment_is_built_once_for_each_list_of_packages() {
     require_python("ensurepip", "python3-venv");
@@ -40,7 +48,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     project.write("report.py", "def name():\n    import tiny\n    return tiny.name\n");
     project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
     let python = |text: &str| {
-        let mut command = std::process::Command::new("python3");
+        let mut command = Command::new("python3");
         let result = command.args(["-c", text]).current_dir(project.path("")).status();
         result.expect("there is a Python").success()
     };
@@ -52,10 +60,11 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert_eq!(log("first").matches("building the Python environment").count(), 1);
     let record = project.run_log("first").expect("the run has a log");
     assert_eq!(record["parameters"]["name"], "tiny");
-    let packages = |step: &str| -> Json { record["steps"][step]["code_identities"][1].clone() };
-    assert_eq!(packages("one")["code_identifier_type"], "python-packages");
-    assert_eq!(packages("one"), packages("last"));
-    assert_eq!(packages("make"), Json::Null, "the step does without the environment");
+    let python_of = |step: &str| environment(&record, step)["python"].clone();
+    assert_eq!(python_of("one")["packages"]["tiny"], "1.0");
+    assert_eq!(python_of("one")["managed"], true);
+    assert_eq!(python_of("one"), python_of("last"));
+    assert_eq!(python_of("make")["managed"], false, "the step does without the environment");
     let mut shell = project.command(&["shell", "--in-place", "first/one"]);
     shell.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
     let output = run_with_input(shell, "python -c 'import tiny; print(tiny.name)'\n");
@@ -122,7 +131,7 @@ steps:
   uses: {needs: [builds], command: 'python -c \"import own\"'}
 ",
     );
-    std::fs::create_dir(project.path("lib")).expect("the directory is writable");
+    fs::create_dir(project.path("lib")).expect("the directory is writable");
     project.write("requirements.txt", "--no-index\n-e ./lib\n");
     project.write("lib/backend.py", BACKEND);
     let system = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']";
@@ -136,4 +145,127 @@ steps:
         assert_eq!(run.code, Some(0), "{}", run.err);
         assert_eq!(project.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
     }
+}
+
+/// Runs Dagmar with `cache` as the directory of its environments, which stands for a machine.
+fn dagmar_with(project: &TestProject, cache: &TestProject, arguments: &[&str]) -> CommandOutput {
+    let mut command = project.command(arguments);
+    command.env("XDG_CACHE_HOME", cache.path(""));
+    RunningCommand::start(command).wait()
+}
+
+fn publish_tiny(index: &TestProject, version: &str) {
+    let mut python = Command::new("python3");
+    python.args(["-c", &PACKAGE.replace("1.0", version)]).current_dir(index.path(""));
+    stdout_of(&python.output().expect("there is a Python"));
+}
+
+#[test]
+fn a_reproduction_installs_the_recorded_versions_after_newer_ones_were_published() {
+    require_python("ensurepip", "python3-venv");
+    let project = TestProject::with(
+        "python: {requirements: requirements.txt}\nsteps: {a: {command: 'true'}}",
+    );
+    let [index, first, second] = [(); 3].map(|()| TestProject::new());
+    let links = index.path("");
+    project.write(
+        "requirements.txt",
+        &format!("--no-index\n--find-links {}\ntiny\n", links.display()),
+    );
+    let tiny_in = |run: &str| {
+        let run_log = project.run_log(run).expect("the run has a log");
+        environment(&run_log, "a")["python"]["packages"]["tiny"].clone()
+    };
+    publish_tiny(&index, "1.0");
+    assert_success(dagmar_with(&project, &first, &["run", "--isolated", "--run-id", "old"]));
+    publish_tiny(&index, "1.1");
+    assert_success(dagmar_with(&project, &second, &["run", "--isolated", "--run-id", "new"]));
+    assert_eq!([tiny_in("old"), tiny_in("new")], ["1.0", "1.1"]);
+
+    for (run, machine, builds) in [("elsewhere", &second, true), ("here", &first, false)] {
+        assert_success(dagmar_with(&project, machine, &["reproduce", "old", "--run-id", run]));
+        assert_eq!(tiny_in(run), "1.0");
+        let log = project.dagmar(&["logs", run]).out;
+        assert_eq!(log.contains("building the Python environment"), builds, "{log}");
+    }
+}
+
+/// Builds the editable package of the working directory, with its code in `src`.
+const EDITABLE_BACKEND: &str = r#"
+import os, re, zipfile
+def build_editable(folder, *_, **__):
+    name = re.search("name = '(.*)'", open("pyproject.toml").read())[1]
+    file, info = f"{name}-1-py3-none-any.whl", f"{name}-1.dist-info"
+    with zipfile.ZipFile(f"{folder}/{file}", "w") as wheel:
+        wheel.writestr(f"{name}.pth", os.path.abspath("src"))
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+        all = wheel.namelist() + [f"{info}/RECORD"]
+        wheel.writestr(f"{info}/RECORD", "".join(f"{one},,\n" for one in all))
+    return file
+"#;
+
+/// Enough functions in a row that the later ones are forks.
+const UV_STEPS: &str = "
+python: {lockfile: uv.lock}
+steps:
+  script: {command: 'cd /; python -c \"import app, member; print(app.word)\"'}
+  one: {needs: [script], command_type: python, command: app.check}
+  two: {needs: [one], command_type: python, command: app.check}
+  three: {needs: [two], command_type: python, command: app.check}
+";
+
+fn write_app(project: &TestProject, word: &str) {
+    let check = "def check():\n    assert __file__ == os.path.abspath('src/app.py'), __file__\n";
+    project.write("src/app.py", &format!("import os, member\nword = '{word}'\n{check}"));
+}
+
+/// A workspace of two packages, which needs no package index.
+fn uv_project() -> TestProject {
+    require_program("uv", "uv");
+    let project = TestProject::with(UV_STEPS);
+    let workspace = "[tool.uv.workspace]\nmembers = ['member']";
+    for (dir, name, tool) in [(".", "app", workspace), ("member", "member", "")] {
+        fs::create_dir_all(project.path(&format!("{dir}/src"))).expect("the directory is writable");
+        project.write(&format!("{dir}/backend.py"), EDITABLE_BACKEND);
+        let system = "requires = []\nbuild-backend = 'backend'\nbackend-path = ['.']";
+        let text = format!(
+            "[project]\nname = '{name}'\nversion = '1'\nrequires-python = '>=3.9'\n\
+             [build-system]\n{system}\n{tool}"
+        );
+        project.write(&format!("{dir}/pyproject.toml"), &text);
+    }
+    project.write("member/src/member.py", "");
+    write_app(&project, "first");
+    let locked = Command::new("uv").arg("lock").current_dir(project.path("")).output();
+    stdout_of(&locked.expect("there is a uv"));
+    project
+}
+
+#[test]
+fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environment() {
+    let (project, cache) = (uv_project(), TestProject::new());
+    for (run, is_isolated) in [("first", true), ("second", true), ("third", false)] {
+        write_app(&project, run);
+        let mut arguments = vec!["run", "--run-id", run];
+        arguments.extend(is_isolated.then_some("--isolated"));
+        assert_success(dagmar_with(&project, &cache, &arguments));
+        let log = project.dagmar(&["logs", &format!("{run}/script")]).out;
+        assert!(log.lines().any(|line| line == run), "{log}");
+        assert_eq!(log.contains("building the Python environment"), run == "first", "{log}");
+    }
+    let run_log = project.run_log("third").expect("the run has a log");
+    assert_eq!(environment(&run_log, "one")["python"]["packages"]["app"], "1");
+
+    let newer = project.read("member/pyproject.toml").replace("version = '1'", "version = '2'");
+    project.write("member/pyproject.toml", &newer);
+    assert_exit(dagmar_with(&project, &cache, &["run"]), 1, &["run `uv lock` to update it"]);
+}
+
+#[test]
+fn a_uv_lock_needs_uv() {
+    let (project, cache) = (uv_project(), TestProject::new());
+    let mut command = project.command(&["run"]);
+    command.env("XDG_CACHE_HOME", cache.path("")).env("PATH", cache.path(""));
+    assert_exit(RunningCommand::start(command).wait(), 1, &["uv.lock needs uv"]);
 }

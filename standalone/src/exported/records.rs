@@ -166,7 +166,10 @@ impl StepRecords {
 
     fn follow_artifacts(&self, references: &mut References<'_>) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        let mut artifacts = outputs.filter(|(key, _)| OutputKind::File.matches(key));
+        // The copies of the run log list the environments.
+        let is_needed =
+            |key: &str| OutputKind::File.matches(key) || OutputKind::Environment.matches(key);
+        let mut artifacts = outputs.filter(|(key, _)| is_needed(key));
         artifacts.try_for_each(|(key, value)| references.value(key, value))
     }
 

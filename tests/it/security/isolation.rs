@@ -99,18 +99,18 @@ steps:
 #[test]
 fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
     let cluster = cluster(&[], &[]);
-    // An installer that needs no package index, and whose interpreter only lists packages.
+    // An installer that needs no package index, and whose interpreter only prints its version.
     install(
         &cluster,
         "uv",
         "[ $1 != venv ] || { mkdir -p $3/bin; ln -s HOST/lists $3/bin/python; }",
     );
-    install(&cluster, "lists", "echo python 3");
+    install(&cluster, "lists", "echo 3.12");
     let damages = [
         "rm dagmar-hashes.json; mkfifo dagmar-hashes.json $PWD.new; mv $PWD.new $PWD.lock",
-        "rm dagmar-packages.txt; mkfifo dagmar-packages.txt",
+        "rm dagmar-python.txt; mkfifo dagmar-python.txt",
         "ln -sf /dev/zero dagmar-hashes.json",
-        "truncate -s 1T dagmar-packages.txt dagmar-hashes.json",
+        "truncate -s 1T dagmar-python.txt dagmar-hashes.json",
         "mkdir -p lib/p/site-packages/a; mkfifo lib/p/site-packages/a/RECORD",
     ];
     for (number, damage) in damages.iter().enumerate() {

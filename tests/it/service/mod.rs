@@ -2,6 +2,7 @@
 
 mod data_parameters;
 mod descriptions;
+mod environments;
 mod inspection;
 mod lifecycle;
 mod retention;

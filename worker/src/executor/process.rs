@@ -40,7 +40,7 @@ use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
-use crate::task::variables::PROJECT;
+use crate::task::variables::EDITABLE_ROOT;
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
@@ -355,7 +355,7 @@ impl TrialRunner {
     ) {
         let managed = line.virtual_env.as_ref();
         if managed.is_some_and(|managed| managed.links_project) {
-            variables.push_entry(PROJECT, project.as_os_str().as_bytes());
+            variables.push_entry(EDITABLE_ROOT, project.as_os_str().as_bytes());
         }
         if let Some((attempts, attempt)) = self.attempts.as_ref().zip(attempt) {
             attempts.record_environment(attempt, &line.program, managed, project, variables);

@@ -5,6 +5,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use dagmar_common::graph::Task;
 use dagmar_common::host_environment::PythonInstallation;
@@ -50,6 +51,8 @@ const DEFAULT_VERSION_FILES: [&str; 2] = [".tool-versions", ".config/mise/config
 /// Limits each list of directories, because they are checked whenever a step starts.
 const DIRS_MAX: usize = 64;
 const PROBE_BYTES_MAX: u64 = 1 << 20;
+/// The outcomes of steps wait this long at most for an interpreter that hangs.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Everything in a task that decides which interpreter and which packages it finds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -170,7 +173,7 @@ impl Interpreter {
         }
         command.envs(self.variables.iter().cloned()).env_remove(PYTHON_PATH).current_dir("/");
         command.args(["-c", ENTER_SCRIPT]).args([directory, program]).args(["-c", PROBE_SCRIPT]);
-        let answer = subprocess::run(&mut command, b"", subprocess::TIMEOUT);
+        let answer = subprocess::run(&mut command, b"", PROBE_TIMEOUT);
         let answer = answer.inspect_err(|error| debug!("{} {error}", program.display())).ok()?;
         let mut lines = str::from_utf8(&answer).ok()?.lines();
         // A `sitecustomize` may have printed something.

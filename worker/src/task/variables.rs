@@ -20,7 +20,7 @@ pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 /// The file in which the Python SDK describes a container, or the host of an executor plugin.
 pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
 /// The directory in which a managed environment finds the editable packages of the project.
-pub const PROJECT: &str = "DAGMAR_PROJECT";
+pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 
 /// Variables that we set for every task, and that are never inherited.
 pub const RESERVED: [&str; 27] = [
@@ -29,7 +29,7 @@ pub const RESERVED: [&str; 27] = [
     DATA_SOCKET,
     DATA_TOKEN,
     ENVIRONMENT_REPORT,
-    PROJECT,
+    EDITABLE_ROOT,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

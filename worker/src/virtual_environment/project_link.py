@@ -58,13 +58,14 @@ def _detach(project):
 
     modules = take(".py", names_project.search)
     paths = take(".pth", lambda text: names_project.search(text) or any(m in text for m in modules))
+    lines = [line for text in paths.values() for line in text.splitlines()]
     with open(_HOOKS_FILE, "wb") as file:
-        marshal.dump((modules, [line for text in paths.values() for line in text.splitlines()]), file)
+        marshal.dump((modules, lines), file)
     with open(os.path.join(_HERE, "_dagmar_project.pth"), "w", encoding="utf-8") as file:
         file.write("import _dagmar_project\n")
 
 
 if __name__ == "__main__":
     _detach(os.getcwd())
-elif "DAGMAR_PROJECT" in os.environ:
-    activate(os.environ["DAGMAR_PROJECT"])
+elif "DAGMAR_EDITABLE_ROOT" in os.environ:
+    activate(os.environ["DAGMAR_EDITABLE_ROOT"])

@@ -106,7 +106,7 @@ impl RunTurn<'_> {
         let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
         let details = (!is_empty).then(|| {
             let Outcome { outputs, log, last_lines, .. } = outcome;
-            Arc::new(TrialDetails { outputs, log, last_lines })
+            self.share_details(TrialDetails { outputs, log, last_lines })
         });
         let trial = TrialRow {
             previous: NONE,
@@ -134,6 +134,14 @@ impl RunTurn<'_> {
                 None => self.on_attempt_failed(row, reason, worker),
             },
         }
+    }
+
+    /// The items of a large map often have no details but the name of their environment, so equal
+    /// ones share their memory.
+    fn share_details(&self, details: TrialDetails) -> Arc<TrialDetails> {
+        let last = self.run.trials.len().checked_sub(1);
+        let last = last.and_then(|row| self.run.trials.get(row as u32).details.as_ref());
+        last.filter(|last| ***last == details).cloned().unwrap_or_else(|| Arc::new(details))
     }
 
     pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {

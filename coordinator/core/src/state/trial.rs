@@ -28,7 +28,7 @@ pub(crate) struct TrialRow {
     pub details: Option<Arc<TrialDetails>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct TrialDetails {
     pub outputs: Vec<OutputValue>,
     pub log: Option<LogRange>,

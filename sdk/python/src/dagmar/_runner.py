@@ -145,8 +145,8 @@ def _parse_returns(declarations: list[str]) -> list[tuple[str, str]]:
 def _use_environment() -> None:
     """Completes what the worker cannot do from outside of the interpreter."""
     # A fork server starts without a project, so a managed environment could not link one yet.
-    if (link := sys.modules.get("_dagmar_project")) and b"DAGMAR_PROJECT" in ENVIRONMENT:
-        link.activate(os.fsdecode(ENVIRONMENT[b"DAGMAR_PROJECT"]))
+    if (link := sys.modules.get("_dagmar_project")) and b"DAGMAR_EDITABLE_ROOT" in ENVIRONMENT:
+        link.activate(os.fsdecode(ENVIRONMENT[b"DAGMAR_EDITABLE_ROOT"]))
     if file := ENVIRONMENT.get(b"DAGMAR_ENVIRONMENT_REPORT"):
         from dagmar import _environment
 

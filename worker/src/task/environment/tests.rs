@@ -265,13 +265,13 @@ fn reserved_variables_are_never_inherited() {
     for name in RESERVED {
         let prefix = format!("{name}=");
         let matching: Vec<_> = sent.iter().filter(|trial| trial.starts_with(&prefix)).collect();
-        // Only functions get the first of these, and only closing steps the others.
+        // Only some kinds of steps get these.
         let others = [
             "DAGMAR_AHEAD",
             "DAGMAR_STATE",
             "DAGMAR_FAILURES",
             "DAGMAR_ENVIRONMENT_REPORT",
-            "DAGMAR_PROJECT",
+            "DAGMAR_EDITABLE_ROOT",
         ];
         // These are added with the attempt's scratch directory.
         let of_attempt = ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN"];
