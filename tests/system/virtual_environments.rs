@@ -259,13 +259,17 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
 
     let newer = project.read("member/pyproject.toml").replace("version = '1'", "version = '2'");
     project.write("member/pyproject.toml", &newer);
-    assert_exit(dagmar_with(&project, &cache, &["run"]), 1, &["run `uv lock` to update it"]);
+    assert_exit(dagmar_with(&project, &cache, &["run", "--run-id", "stale"]), 1, &[]);
+    let log = project.dagmar(&["logs", "stale"]).out;
+    assert!(log.contains("run `uv lock` to update it"), "{log}");
 }
 
 #[test]
 fn a_uv_lock_needs_uv() {
     let (project, cache) = (uv_project(), TestProject::new());
-    let mut command = project.command(&["run"]);
+    let mut command = project.command(&["run", "--run-id", "r"]);
     command.env("XDG_CACHE_HOME", cache.path("")).env("PATH", cache.path(""));
-    assert_exit(RunningCommand::start(command).wait(), 1, &["uv.lock needs uv"]);
+    assert_exit(RunningCommand::start(command).wait(), 1, &[]);
+    let log = project.dagmar(&["logs", "r"]).out;
+    assert!(log.contains("uv.lock needs uv"), "{log}");
 }
