@@ -5,6 +5,7 @@ pub mod cache_report;
 pub mod catalog;
 pub mod coordinators;
 pub mod diff;
+pub mod environment;
 pub mod error;
 pub mod events;
 pub mod failed_items;

@@ -7,6 +7,7 @@ use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::cache_status::CacheStatus;
 use crate::graph::{Function, NodeKind, StepArgument};
+use crate::host_environment::HostEnvironment;
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::artifacts::ArtifactLister;
@@ -90,6 +91,9 @@ pub(super) fn write_tail<W: Write>(
     }
     if let Some((_, blob)) = node.outputs.iter().find(|(name, _)| OutputKind::Trace.matches(name)) {
         json.field("trace", blob.raw_json())?;
+    }
+    if let Some(blob) = HostEnvironment::named_in(&node.outputs) {
+        json.text_field("environment", &HostEnvironment::run_log_key(blob))?;
     }
     if let Some(decision) = &node.approval {
         json.object_field("approval")?;
