@@ -11,7 +11,7 @@ use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
 use dagmar_standalone::exported::{ExportPlan, ExportStore};
 use dagmar_storage::files;
 use dagmar_submission::code_snapshot::{self, CodeSnapshot};
-use dagmar_submission::{git, run_context};
+use dagmar_submission::run_context;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -145,6 +145,7 @@ fn upload_plan(
     let project = session.project.dir();
     code_snapshot::check_modules(project, &compiled.graph)?;
     let mut context = run_context(project, compiled);
+    let started_at = dagmar_daemon::clock::wall();
     let snapshot = CodeSnapshot::list(project, &compiled.graph, &context)?;
     check_secrets(decoded, &snapshot)?;
     snapshot.exclusion_notice().inspect(|line| session.hint(line));
@@ -154,12 +155,12 @@ fn upload_plan(
     writer.commit()?;
     let blobs = Vec::from_iter(stored.blobs);
     export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
-    context.code_snapshot = Some(stored.reference.root);
+    let root = stored.reference.root;
+    code_snapshot::set_code(project, decoded, &mut context, root, stored.tree, started_at);
     context.export_time = Some(dagmar_daemon::clock::wall());
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
     let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
-    let identity = git::identity(project.root(), dagmar_daemon::clock::wall());
-    Ok(ExportPlan { graph, context, code: identity })
+    Ok(ExportPlan { graph, context })
 }
 
 /// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be

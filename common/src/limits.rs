@@ -74,6 +74,10 @@ pub const RUN_ID_BYTES_MAX: usize = 128;
 pub const PROJECT_FILES_MAX: usize = 20_000;
 /// The total size of these files, of which every step gets a copy.
 pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
+/// By default, a run in place records a larger file by its hash.
+pub const SNAPSHOT_FILE_BYTES_MAX: u64 = 10_000_000;
+/// The default for the total size of those files, each version of which is read once.
+pub const SNAPSHOT_HASHED_BYTES_MAX: u64 = 1_000_000_000;
 
 /// The default of `--cache-size`, for a worker or a coordinator with a shared store. Beyond it, the
 /// least recently used blobs are evicted, and fetched again on demand.

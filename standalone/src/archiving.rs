@@ -9,27 +9,24 @@ use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::index;
-use dagmar_submission::git::CodeLookup;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
-use crate::{Project, code_identities, input_fingerprints, logs, run_sinks};
+use crate::{Project, input_fingerprints, logs, recorded_code, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
     project: &Project,
     live: &LiveRun,
     mut run_log: RunLog,
-    code_lookup: CodeLookup,
     lost_output: Option<String>,
 ) -> Result<CompletedRun, Error> {
-    let code = code_lookup.finish();
-    code_identities::append(live.dir(), &code)?;
+    recorded_code::apply(live.dir(), &mut run_log.record.context)?;
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
-    let code = code_identities::read(live.dir())?;
+    let code = context.code_identities.clone();
     let graph = run_log.decode_graph()?;
     let sources = Some(input_fingerprints::collect_at_end(
         live.project(),

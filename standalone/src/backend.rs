@@ -12,10 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
+use dagmar_common::context::ReplacedSnapshot;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
+use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
@@ -26,12 +27,13 @@ use dagmar_runs::{
 };
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
+use dagmar_submission::in_place_snapshot;
 use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live_directory::{self, LiveRun, Owner, RunPresence};
-use crate::{Project, archiving, code_identities, detached, logs, nested_runs, sent_marker};
+use crate::{Project, archiving, detached, logs, nested_runs, recorded_code, sent_marker};
 
 /// Maximum retries of a call whose run has moved, for example from its owner to its archive.
 const MOVES_MAX: u32 = 3;
@@ -286,9 +288,27 @@ impl RunBackend for StandaloneBackend {
         page_in_memory(runs.collect(), query)
     }
 
-    fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
+    fn start(&self, mut launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
+        }
+        let Submission { graph, context, .. } = &mut launch.submission;
+        // A submission that is made from a record without a snapshot runs in the working tree.
+        if context.snapshot().is_none() && context.snapshot_time.is_none() {
+            let (service, earlier) = (self.service(), std::mem::take(&mut context.code_identities));
+            in_place_snapshot::record(
+                &*service,
+                self.project.dir(),
+                graph,
+                context,
+                &self.notices,
+            )?;
+            context.code_identities.splice(..0, earlier);
+            if let Some(until) = context.first_submit_time.and(context.snapshot_time) {
+                context
+                    .replaced_snapshots
+                    .push(ReplacedSnapshot { until: Some(until), snapshot: None });
+            }
         }
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
@@ -338,13 +358,12 @@ impl RunBackend for StandaloneBackend {
         if !directory.is_dir() {
             return Ok(run_log);
         }
+        let context = &mut run_log.record.context;
+        recorded_code::apply(&directory, context)?;
         if self.locate(run) == Ok(Location::Interrupted) {
+            recorded_code::check_interrupted(self, run, &run_log.graph, context);
             let segments = directory.join(live_directory::LOGS);
             run_log.entries = logs::with_locations(run_log.entries, segments, Arc::default());
-        }
-        let commits = code_identities::read(&directory)?;
-        if !commits.is_empty() {
-            run_log.record.context.code_identities = commits;
         }
         Ok(run_log)
     }

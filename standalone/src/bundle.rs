@@ -1,33 +1,37 @@
 //! Bundles: an ended run and everything that it references, in one file.
 //!
 //! A bundle is a tar archive. `runs/RUN/GENERATION/` has the archives as a state directory does,
-//! and `blobs/SHA-256` the blobs that they reference. Bundles are untrusted input.
+//! and `blobs/SHA-256` the blobs that they reference, and the files that they record only by hash.
+//! Bundles are untrusted input.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{BufReader, BufWriter, Read, Seek as _, Write};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::{Notices, RunService, interrupted_error};
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest, seal_manifest};
-use dagmar_common::record::display;
+use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest};
+use dagmar_common::record::{RunRecord, display};
 use dagmar_runs::archive::Archive;
-use dagmar_runs::inputs::InputFiles;
 use dagmar_runs::retry::plan::lost_results;
-use dagmar_runs::{blobs, index};
+use dagmar_runs::steps::for_each_step;
+use dagmar_runs::{blobs, code_snapshots, index};
+use dagmar_storage::credential_files::has_credential_name;
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::references::BlobUses;
-use dagmar_storage::tree::ContentReader;
-use dagmar_storage::{BlobStore, BlobWriter};
-use dagmar_submission::{code_snapshot, pipeline_files};
+use dagmar_storage::trace::Trace;
+use dagmar_storage::tree::{ContentReader, changed_while_stored};
+use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, hash};
+use dagmar_submission::code_snapshot::Exclusions;
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::backend::not_found;
+use crate::hash_only_files::{HashOnlyFiles, Omission, Omissions};
 use crate::live_directory::{self, RunPresence};
 use crate::{Project, StandaloneBackend, archiving, download};
 
@@ -37,8 +41,15 @@ const MANIFEST: &str = "manifest";
 const CHUNK_BYTES: usize = 1 << 20;
 const TAR_MAGIC: [u8; 5] = *b"ustar";
 const TAR_MAGIC_OFFSET: u64 = 257;
-/// Maximum number of changed files that an export lists.
-const LISTED_MAX: usize = 10;
+
+/// The files that a bundle has besides the run log and the logs of steps.
+#[derive(Clone, Debug)]
+pub struct BundledFiles {
+    /// The total size of the files that the run has recorded only by hash.
+    pub input_bytes_max: u64,
+    /// Traced inputs outside the project are included only at or below these paths.
+    pub external: Vec<PathBuf>,
+}
 
 /// Whether a path is a regular file in the format of a bundle.
 pub fn is_bundle(path: &Path) -> bool {
@@ -54,20 +65,16 @@ pub fn export(
     local: &StandaloneBackend,
     run: &RunId,
     target: &Path,
-    with_files: bool,
+    files: Option<&BundledFiles>,
 ) -> Result<(), Error> {
     if !source.shares_working_tree() {
         let temp = files::private_temp_dir()?;
         let copy = StandaloneBackend::new(Project::at(temp.path()), local.notices.clone());
         download::ended_run(source, &copy, run)?;
-        return write(&copy, &ended_archive(&copy, run)?, target, with_files);
+        return write(&copy, &local.project, &ended_archive(&copy, run)?, target, files);
     }
     archiving::clean_up(&local.project)?;
-    let mut archive = ended_archive(local, run)?;
-    if with_files {
-        attach_working_tree(local, &mut archive)?;
-    }
-    write(local, &archive, target, with_files)
+    write(local, &local.project, &ended_archive(local, run)?, target, files)
 }
 
 fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
@@ -85,46 +92,13 @@ fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, 
     }
 }
 
-/// Gives a run whose steps ran in place a snapshot of the working tree as it is now.
-fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> Result<(), Error> {
-    let StandaloneBackend { project, notices, .. } = directory;
-    let context = &archive.manifest.record.context;
-    let is_imported = context.in_place_snapshot.is_some()
-        && !pipeline_files::is_project_of(project.root(), context);
-    if context.code_snapshot.is_some() || is_imported {
-        return Ok(());
-    }
-    let graph = archive.graph()?;
-    let snapshot = match code_snapshot::upload(
-        &*directory.service(),
-        project.dir(),
-        &graph,
-        context,
-        &notices.warnings_only(),
-    ) {
-        Ok((snapshot, _)) => snapshot,
-        Err(error) => {
-            notices.warn(format!("cannot include the project files in the export: {error}"));
-            return Ok(());
-        }
-    };
-    archive.manifest.record.context.in_place_snapshot = Some(snapshot);
-    let changes =
-        InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
-    for change in changes.iter().take(LISTED_MAX) {
-        notices.info(format!("  changed since the run: {}", change.name));
-    }
-    if let more @ 1.. = changes.len().saturating_sub(LISTED_MAX) {
-        notices.info(format!("  and {}", display::format_count(more as u64, "more file")));
-    }
-    Ok(())
-}
-
+/// `project` has the originals of the files that are recorded only by hash.
 fn write(
     directory: &StandaloneBackend,
+    project: &Project,
     newest: &Archive,
     target: &Path,
-    with_files: bool,
+    files: Option<&BundledFiles>,
 ) -> Result<(), Error> {
     let to_error = |error| Error::storage("write", target, &error);
     let file = AtomicFile::create(target).map_err(to_error)?;
@@ -132,17 +106,14 @@ fn write(
     let run = &newest.manifest.record.run_id;
     let run_directory = directory.project.history().runs_dir().join(run.as_str());
     let earlier = newest.earlier_generations()?;
-    let generations = || earlier.iter().chain([newest]);
-    for archive in generations() {
+    let generations: Vec<&Archive> = earlier.iter().chain([newest]).collect();
+    for archive in &generations {
         let generation = archive.manifest.record.generation.to_string();
         let from = run_directory.join(&generation);
         let to = Path::new(RUNS).join(run.as_str()).join(&generation);
         for name in file_names(&from)? {
             let (from, to) = (from.join(&name), to.join(&name));
-            let appended = if name == MANIFEST {
-                // The manifest in memory may have an attached snapshot.
-                append_bytes(&mut tar, &to, &seal_manifest(&archive.manifest))
-            } else if from.is_dir() {
+            let appended = if from.is_dir() {
                 tar.append_dir_all(to, from)
             } else {
                 tar.append_path_with_name(from, to)
@@ -150,20 +121,104 @@ fn write(
             appended.map_err(to_error)?;
         }
     }
-    if with_files {
+    if let Some(files) = files {
         let store = directory.catalog()?;
-        let uses = BlobUses::collect(store, |references| {
-            generations().try_for_each(|archive| blobs::follow_run(references, archive.run_log()?))
+        let mut uses = BlobUses::collect(store, |references| {
+            generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
         })?;
+        let omissions =
+            append_inputs(&mut tar, store, project, &generations, &mut uses, files, target)?;
         if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
             let count = display::format_count(missing, "file");
             let mut lines = vec![format!("the export is missing {count} of {run}")];
             lines.extend(lost_results(newest, store, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
         }
+        if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
+            directory.notices.warn(warning);
+        }
     }
     tar.into_inner().map_err(to_error)?.flush().map_err(to_error)?;
     file.commit(Durability::Content).map(drop).map_err(to_error)
+}
+
+/// Appends the files that a run has recorded only by hash, and removes the credential files of its
+/// snapshots from `uses`.
+fn append_inputs(
+    tar: &mut Builder<impl Write>,
+    store: &BlobStore,
+    project: &Project,
+    generations: &[&Archive],
+    uses: &mut BlobUses,
+    options: &BundledFiles,
+    target: &Path,
+) -> Result<Omissions, Error> {
+    // Traces have paths without links. One that no longer exists may have come with an import.
+    let resolve =
+        |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| project.root().join(path));
+    let external: Vec<PathBuf> = options.external.iter().map(resolve).collect();
+    let mut inputs = HashOnlyFiles::new(project.root(), store, &external);
+    let (mut roots, mut exclusions) = (BTreeSet::new(), Vec::new());
+    for archive in generations {
+        let run_log = archive.run_log()?;
+        let context = &run_log.record.context;
+        roots.extend(code_snapshots::all_snapshots(context));
+        exclusions.push(Exclusions::of(project.dir(), &run_log.decode_graph()?, context));
+        for_each_step(run_log.entries, |step| {
+            Trace::named_in(&step.outputs).map_or(Ok(()), |trace| inputs.add_trace(trace))
+        })?;
+    }
+    // Steps that run in copies get the credential files that git tracks.
+    let (mut credentials, mut public) = (HashSet::new(), HashSet::new());
+    for root in roots {
+        let snapshot = match code_snapshot::load(store, root) {
+            // It is reported with the other missing blobs.
+            Err(error) if error.code == Code::NotFound => continue,
+            snapshot => snapshot?,
+        };
+        inputs.add_snapshot(&snapshot);
+        for (path, content) in snapshot.files() {
+            if has_credential_name(path) {
+                credentials.insert(content.hash);
+                inputs.omissions.add(Omission::Private, path);
+            } else {
+                public.insert(content.hash);
+            }
+        }
+    }
+    uses.remove_files(&(&credentials - &public));
+
+    let stored: HashSet<Digest> = uses.contents().collect();
+    let is_secret = |path: &Path| exclusions.iter().any(|it| it.is_private(path));
+    inputs.collect(
+        options.input_bytes_max,
+        |hash| stored.contains(&hash),
+        is_secret,
+        |file, opened| {
+            let name = Path::new(BLOBS).join(file.hash.to_string());
+            let appended = tar.append_data(&mut header(file.size), name, (&opened).take(file.size));
+            // The file was hashed before it was copied.
+            let copied = appended.and_then(|()| (&opened).rewind()).and_then(|()| hash(&opened));
+            let copied = copied.map_err(|error| Error::storage("write", target, &error))?;
+            if copied == file.hash { Ok(()) } else { Err(changed_while_stored(&file.path)) }
+        },
+    )
+}
+
+fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<String> {
+    let gaps = record.context.snapshot_gaps.iter();
+    let mut lines: Vec<String> =
+        gaps.map(|gap| format!("not recorded: {}", sanitize(gap))).collect();
+    lines.extend(omissions.lines());
+    if omissions.has(Omission::TooLarge) {
+        lines.push("--max-input-size SIZE    raises the size limit".to_owned());
+    }
+    if omissions.has(Omission::External) {
+        lines.push("--external PATH    includes the inputs at or below a path".to_owned());
+    }
+    let run = &record.run_id;
+    (!lines.is_empty())
+        .then(|| format!("the export leaves out files of {run}\n  {}", lines.join("\n  ")))
 }
 
 /// Returns the number of blobs that the store lacks. A pack can also hold files of other runs,
@@ -190,7 +245,9 @@ fn append_blobs(
         match reader.read(&file) {
             Err(error) if error.code == Code::NotFound => _ = missing.insert(file.hash),
             bytes => {
-                append_bytes(tar, &name(file.hash), &bytes?).map_err(to_error)?;
+                let appended =
+                    tar.append_data(&mut header(file.size), name(file.hash), &bytes?[..]);
+                appended.map_err(to_error)?;
                 written.insert(file.hash);
             }
         }
@@ -198,11 +255,11 @@ fn append_blobs(
     Ok(missing.difference(&written).count() as u64)
 }
 
-fn append_bytes(tar: &mut Builder<impl Write>, to: &Path, bytes: &[u8]) -> io::Result<()> {
+fn header(size: u64) -> Header {
     let mut header = Header::new_gnu();
-    header.set_size(bytes.len() as u64);
+    header.set_size(size);
     header.set_mode(0o600);
-    tar.append_data(&mut header, to, bytes)
+    header
 }
 
 /// Adds the runs in a bundle to a directory. Importing a run again changes nothing.
@@ -336,10 +393,6 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
             continue;
         }
         check_same_run(run, &from, &to)?;
-        // The first bundle may have been exported without a code snapshot.
-        if record.context.in_place_snapshot.is_some() {
-            fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(to_error)?;
-        }
     }
     if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
         files::sync_all(&[run_directory, history.runs_dir()])?;
@@ -352,9 +405,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
 fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), Error> {
     let manifest = |archive: &Path| -> Result<Option<ArchiveManifest>, Error> {
         let bytes = files::read_if_exists(&archive.join(MANIFEST))?.unwrap_or_default();
-        let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(None) };
-        manifest.record.context.in_place_snapshot = None;
-        Ok(Some(manifest))
+        Ok(open_manifest(&bytes).ok())
     };
     if manifest(imported)? == manifest(existing)? {
         return Ok(());

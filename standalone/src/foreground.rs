@@ -10,17 +10,16 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunState, Submission};
 use dagmar_coordinator::live_runs::LiveRuns;
-use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
-use dagmar_submission::git::CodeLookup;
 use dagmar_submission::{pipeline_files, run_names};
 
 use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
-use crate::{Project, archiving, code_identities, input_fingerprints, signals};
+use crate::recorded_code::{CodeWatch, RecordedCode};
+use crate::{Project, archiving, input_fingerprints, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -63,8 +62,7 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveR
         .with_help(format!("dagmar show {run}    or change or omit --run-id")))
 }
 
-/// Claims the next generation of an archived run. It inherits the output of earlier attempts and
-/// the identity of their code.
+/// Claims the next generation of an archived run. It inherits the output of earlier attempts.
 fn claim_generation(
     project: &Project,
     run: &RunId,
@@ -75,9 +73,6 @@ fn claim_generation(
     let live =
         LiveRun::claim_next(project, run, generation)?.ok_or_else(|| taken_over_error(run))?;
     archive.link_logs_into(&live.logs())?;
-    for code in &archive.manifest.code {
-        code_identities::append(live.dir(), code)?;
-    }
     if !inputs_verified {
         input_fingerprints::inherit(&live, &archive.sources()?)?;
     }
@@ -92,7 +87,7 @@ pub fn start(
     detail: WatchDetail,
 ) -> Result<StartedRun, Error> {
     let interrupts = signals::listen();
-    let code = code_identities::start_lookup(directory.project.root(), live.dir(), clock::wall());
+    let code = RecordedCode::at_start(directory, &live, &command)?;
     let (run, mode) = (live.run().clone(), command.open_mode());
     let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
@@ -120,7 +115,8 @@ pub fn start(
         tracing::warn!(%error, "cannot record the pipeline and the inputs of the run");
     }
     let service = Registration::open(directory, &live, runs);
-    let foreground = LocalRun { service, engine, live, code, changes, interrupts };
+    let code = code.and_then(|code| code.watch(directory, &live));
+    let foreground = LocalRun { service, engine, code, live, changes, interrupts };
     Ok(StartedRun { foreground: Some(Box::new(foreground)), ..StartedRun::detached(run) })
 }
 
@@ -243,8 +239,8 @@ impl Drop for Registration {
 struct LocalRun {
     service: Registration,
     engine: EmbeddedCluster,
+    code: Option<CodeWatch>,
     live: LiveRun,
-    code: CodeLookup,
     changes: Receiver<RunChange>,
     interrupts: Receiver<()>,
 }
@@ -269,10 +265,12 @@ impl ForegroundRun for LocalRun {
 
     fn finish(self: Box<Self>) -> Result<CompletedRun, Error> {
         let LocalRun { service, engine, live, code, .. } = *self;
-        let archived = engine.runs().run_log(live.run()).and_then(|run_log| {
-            let project = &service.directory.project;
-            archiving::archive(project, &live, run_log, code, engine.lost_output())
-        });
+        let checked = code.map_or(Ok(()), CodeWatch::finish);
+        let archived =
+            checked.and_then(|()| engine.runs().run_log(live.run())).and_then(|run_log| {
+                let project = &service.directory.project;
+                archiving::archive(project, &live, run_log, engine.lost_output())
+            });
         drop((service, engine));
         // Without an archive the live directory is the only copy, so it stays.
         let completion = archived.map_err(|error| not_archived(&live, error))?;

@@ -12,18 +12,22 @@ use std::time::Duration;
 use std::{fs, io};
 
 use dagmar_api::{Notices, RunService, StartedRun, new_request_id};
-use dagmar_common::error::{Error, shell_quote};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::limits::SNAPSHOT_HASHED_BYTES_MAX;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::{RunLaunch, code_snapshots, images};
+use dagmar_storage::code_snapshot;
+use dagmar_storage::tree::BlobSink as _;
+use dagmar_submission::run_names;
 use dagmar_submission::single_step::{SingleStep, StepInputs};
-use dagmar_submission::{code_snapshot, run_names};
 use dagmar_worker::container;
 
 use crate::foreground::{self, FirstCommand};
+use crate::hash_only_files::HashOnlyFiles;
 use crate::live_directory::LiveRun;
 use crate::{StandaloneBackend, archiving, download};
 
@@ -37,8 +41,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct StepShell {
     /// Still has the id of the earlier run.
     submission: Submission,
-    path: String,
-    is_in_place: bool,
 }
 
 impl StepShell {
@@ -68,9 +70,19 @@ impl StepShell {
         let recorded = Submission::from_record(record, graph, new_request_id()?);
         let mut submission = Submission { parameters: step.parameters, ..recorded };
         let context = &mut submission.context;
+        if snapshot.is_none() && !is_in_place {
+            let step = shell_quote(&format!("{run}/{}", format_step_path(path)));
+            let error =
+                Error::new(Code::FilesMissing, format!("the code of {step} was not recorded"));
+            let gaps = context.snapshot_gaps.iter().map(|gap| format!("not recorded: {gap}"));
+            return Err(gaps.fold(error, Error::with_detail).with_help(format!(
+                "dagmar shell --in-place {step}    starts the shell in this directory"
+            )));
+        }
+        context.clear_code();
         context.code_snapshot = snapshot.filter(|_| !is_in_place);
         context.preceding_steps = step.preceding_steps.or(context.preceding_steps.take());
-        Ok(StepShell { submission, path: path.to_owned(), is_in_place })
+        Ok(StepShell { submission })
     }
 
     /// Starts the run and the shell in `directory`, with the step's inputs from `source`.
@@ -84,8 +96,8 @@ impl StepShell {
             download::step_inputs(source, directory, &self.submission)?;
         }
         archiving::clean_up(&directory.project)?;
-        if !self.is_in_place {
-            self.choose_snapshot(directory)?;
+        if let Some(snapshot) = self.submission.context.code_snapshot {
+            self.prepare_snapshot(directory, snapshot)?;
         }
         let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
         directory
@@ -97,23 +109,33 @@ impl StepShell {
         foreground::start(directory, live, command, WatchDetail::Steps)
     }
 
-    fn choose_snapshot(&mut self, directory: &StandaloneBackend) -> Result<(), Error> {
+    /// Stores the large files of the snapshot that are unchanged, so that the copy has them.
+    fn prepare_snapshot(
+        &mut self,
+        directory: &StandaloneBackend,
+        root: Digest,
+    ) -> Result<(), Error> {
         let StandaloneBackend { project, notices, .. } = directory;
-        let Submission { run, context, graph, .. } = &mut self.submission;
+        let Submission { run, context, .. } = &mut self.submission;
         code_snapshots::use_recorded(directory, run, context)?;
-        if context.code_snapshot.is_some() {
-            notices.info(format!("using a temporary copy of the code snapshot of {run}"));
-            return Ok(());
+        notices.info(format!("using a temporary copy of the code snapshot of {run}"));
+        let store = directory.catalog()?;
+        let (mut files, mut writer) =
+            (HashOnlyFiles::new(project.root(), store, &[]), store.writer()?);
+        files.add_snapshot(&code_snapshot::load(store, root)?);
+        let omissions = files.collect(
+            SNAPSHOT_HASHED_BYTES_MAX,
+            |hash| store.contains(hash),
+            |_| false,
+            |file, opened| writer.put_hashed(file.hash, file.size, opened, &file.path),
+        )?;
+        writer.commit()?;
+        let lines = omissions.lines();
+        if !lines.is_empty() {
+            let lines = lines.join("\n  ");
+            notices
+                .warn(format!("the copy lacks large files that {run} recorded by hash\n  {lines}"));
         }
-        let step = shell_quote(&format!("{run}/{}", format_step_path(&self.path)));
-        let help = format!("dagmar shell --in-place {step}    starts the shell in this directory");
-        let uploaded =
-            code_snapshot::upload(&*directory.service(), project.dir(), graph, context, notices);
-        context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
-        notices.info(format!(
-            "using a temporary copy of the current files, as {run} has no code snapshot \
-             (--in-place skips the copy)"
-        ));
         Ok(())
     }
 }

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_standalone::bundle;
+use dagmar_daemon::config::parse_size;
+use dagmar_standalone::bundle::{self, BundledFiles};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -17,15 +18,26 @@ pub struct ExportArguments {
     /// Output file [default: RUN.tar]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// Exclude artifacts and project files
+    /// Exclude artifacts, project files and inputs
     #[arg(long)]
     pub no_files: bool,
+    /// Total size of the large files and traced inputs to include
+    #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = parse_size)]
+    #[arg(conflicts_with = "no_files")]
+    pub max_input_size: u64,
+    /// Also include the traced inputs at or below this path outside the project (repeatable)
+    #[arg(long, value_name = "PATH", conflicts_with = "no_files")]
+    pub external: Vec<PathBuf>,
 }
 
 pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult {
     let run = session.resolve_run("export", &arguments.run)?;
     let target = arguments.output.clone().unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
-    bundle::export(&*session.service, &session.directory, &run, &target, !arguments.no_files)?;
+    let files = (!arguments.no_files).then(|| BundledFiles {
+        input_bytes_max: arguments.max_input_size,
+        external: arguments.external.clone(),
+    });
+    bundle::export(&*session.service, &session.directory, &run, &target, files.as_ref())?;
     print_line(target.display())?;
     Ok(Exit::Success)
 }

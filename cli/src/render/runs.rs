@@ -328,7 +328,7 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
 pub struct Origin<'a> {
     pub submitter: Option<&'a Submitter>,
     pub parameters: &'a [(Arc<str>, Value)],
-    /// The code in the directory, for each process that worked on the run.
+    /// The commits of its snapshots, oldest first.
     pub code: &'a [CodeIdentity],
 }
 

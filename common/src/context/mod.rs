@@ -16,8 +16,10 @@ use prost::Message as _;
 pub use self::generated::service_target::Address as ServiceAddress;
 pub use self::generated::*;
 use crate::error::{Code, Error};
-use crate::ids::check_run_id;
+use crate::ids::{Digest, check_run_id};
 use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
+use crate::record::CodeIdentity;
+use crate::time::WallTime;
 
 #[allow(clippy::all, clippy::doc_markdown)]
 mod generated {
@@ -106,7 +108,7 @@ impl RunContext {
         let original = self.original_run_id.as_deref();
         require("original_run_id", original.is_none_or(|run| check_run_id(run).is_ok()))?;
         for replaced in &self.replaced_snapshots {
-            require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
+            require("replaced_snapshots", replaced.until.is_some())?;
         }
         for checkpoint in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
             require(
@@ -147,6 +149,32 @@ impl RunContext {
 
     pub fn catalog_address(&self) -> Option<&ServiceAddress> {
         self.catalog.as_ref()?.target.as_ref()?.address.as_ref()
+    }
+
+    /// The latest snapshot of the project, whether steps run in copies of it or in place.
+    pub fn snapshot(&self) -> Option<Digest> {
+        self.code_snapshot.or(self.in_place_snapshot)
+    }
+
+    /// The snapshot of an attempt of the step at a dot path. None as its start stands for now.
+    pub fn snapshot_at(&self, path: &str, started_at: Option<WallTime>) -> Option<Digest> {
+        let mut replaced = self.replaced_snapshots.iter();
+        let replaced = started_at.and_then(|at| replaced.find(|it| it.until >= Some(at)));
+        let pinned = self.step_snapshots.get(path).copied();
+        pinned.or_else(|| replaced.map_or(self.snapshot(), |replaced| replaced.snapshot))
+    }
+
+    /// The commit from which a snapshot was taken, regardless of later changes of the working tree.
+    pub fn identity_of(&self, snapshot: Option<Digest>) -> Option<&CodeIdentity> {
+        self.code_identities.iter().rfind(|it| it.snapshot == snapshot && !it.is_change)
+    }
+
+    /// Forgets the snapshots and their commits, for a run that gets other code.
+    pub fn clear_code(&mut self) {
+        (self.code_snapshot, self.in_place_snapshot, self.snapshot_time) = (None, None, None);
+        self.snapshot_gaps.clear();
+        self.code_identities.clear();
+        self.clear_snapshot_overrides();
     }
 
     /// Makes all steps run in `code_snapshot`.

@@ -391,7 +391,7 @@ fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
 
 fn code_attributes(side: &ComparedRun) -> Attributes {
     let mut attributes = Attributes::new();
-    if let Some(code) = side.code.last() {
+    if let Some(code) = side.code.iter().rfind(|code| !code.is_change) {
         attributes.insert(code.kind.clone(), code.identifier.clone());
         if !code.message.is_empty() {
             attributes.insert("uncommitted files".to_owned(), code.message.clone());

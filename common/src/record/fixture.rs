@@ -56,6 +56,7 @@ pub fn code() -> CodeIdentity {
         dependable: false,
         url: "https://example.org/house.git".to_owned(),
         message: "changes found in square.py".to_owned(),
+        ..CodeIdentity::default()
     }
 }
 

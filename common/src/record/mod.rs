@@ -54,11 +54,10 @@ pub struct RunRecord {
     pub last_index: LogIndex,
 }
 
-/// The code in the run's directory when steps started to run; there is one for each process that
-/// has owned the run. This is the message `dagmar.v1.CodeIdentity`.
+/// The commit from which a snapshot was taken. This is the message `dagmar.v1.CodeIdentity`.
 #[derive(Clone, PartialEq, Eq, prost::Message, Encode, Decode)]
 pub struct CodeIdentity {
-    /// Steps that started at this time or later ran this code.
+    /// It applies to the attempts with its snapshot that ended after this time.
     #[prost(message, required, tag = "1")]
     pub since: WallTime,
     /// The commit; empty if there is none.
@@ -67,7 +66,7 @@ pub struct CodeIdentity {
     /// The kind of identifier: `git` or `docker`.
     #[prost(string, tag = "3")]
     pub kind: String,
-    /// True if no tracked file was changed.
+    /// True if the commit has all the code that these attempts ran.
     #[prost(bool, tag = "4")]
     pub dependable: bool,
     #[prost(string, tag = "5")]
@@ -75,9 +74,24 @@ pub struct CodeIdentity {
     /// The changed files, or why the identity is unknown.
     #[prost(string, tag = "6")]
     pub message: String,
+    /// None if the project was not recorded.
+    #[prost(message, optional, tag = "7")]
+    pub snapshot: Option<Digest>,
+    /// True if it records a change of the working tree after the snapshot.
+    #[prost(bool, tag = "8")]
+    pub is_change: bool,
 }
 
 impl CodeIdentity {
+    /// Records a reason why the commit does not describe the code.
+    pub fn add_doubt(&mut self, reason: &str) {
+        self.dependable = false;
+        if !self.message.is_empty() {
+            self.message.push_str("; ");
+        }
+        self.message.push_str(reason);
+    }
+
     /// An identity that a worker determined for one step.
     pub fn from_worker(kind: &str, identifier: &str) -> Self {
         let (kind, identifier) = (kind.to_owned(), identifier.to_owned());
@@ -189,17 +203,28 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// The snapshot in which an attempt ran, by default the last. None means the run's
-    /// `code_snapshot`.
+    /// The snapshot of an attempt, by default of the last: the one in whose copy it ran, or that of
+    /// the working tree. None if the project was not recorded.
     pub fn code_snapshot(&self, context: &RunContext, attempt: Option<u32>) -> Option<Digest> {
         let attempt = attempt.map_or(self.attempts.last(), |number| self.attempt(number));
-        let replaced = || {
-            // Results from `--use-cached` have no attempts, and match the first snapshot.
-            let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
-            let started = attempt.map(|attempt| attempt.started_at).or(reused)?;
-            context.replaced_snapshots.iter().find(|it| it.until >= Some(started))?.snapshot
-        };
-        context.step_snapshots.get(&*self.path).copied().or_else(replaced)
+        // Results from `--use-cached` have no attempts, and match the first snapshot.
+        let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
+        context.snapshot_at(&self.path, attempt.map(|attempt| attempt.started_at).or(reused))
+    }
+
+    /// The one of a run's `identities` that describes the code of an attempt.
+    pub fn code_identity<'a>(
+        &self,
+        context: &RunContext,
+        identities: &'a [CodeIdentity],
+        attempt: &AttemptRecord,
+    ) -> Option<&'a CodeIdentity> {
+        let snapshot = context.snapshot_at(&self.path, Some(attempt.started_at));
+        let candidates = || identities.iter().filter(|identity| identity.snapshot == snapshot);
+        let is_running = attempt.status == AttemptStatus::Running;
+        let end = attempt.started_at.plus(attempt.duration);
+        // The clock of a worker may be behind that of the client.
+        candidates().rfind(|it| is_running || it.since < end).or_else(|| candidates().next())
     }
 
     /// The number of the last attempt; 0 if there was none.

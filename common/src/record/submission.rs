@@ -36,6 +36,8 @@ impl Submission {
         let mut context = record.context;
         (context.submitter, context.first_submitter, context.schedule) = (None, None, None);
         context.clear_snapshot_overrides();
+        // They concern the attempts of the recorded run.
+        context.code_identities.retain(|identity| !identity.is_change);
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);
         }

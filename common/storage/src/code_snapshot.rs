@@ -1,4 +1,4 @@
-//! Code snapshots: trees that are small enough for each step to get a copy.
+//! Code snapshots: the trees that record the files of a project.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -12,8 +12,9 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
+use crate::credential_files::has_credential_name;
 use crate::inputs::references::{TEXT_BYTES_MAX, decode_text};
-use crate::tree::{self, ContentReader, Existing, Tree, Unpacker};
+use crate::tree::{self, ContentReader, EntryKind, Existing, Tree, Unpacker};
 use crate::{BlobSource, hash, regular_file};
 
 /// The mtime of project files in a workspace (the year 2000), which shows that a step has not
@@ -24,12 +25,46 @@ const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
 /// In the error about a project that is too large.
 const LARGEST_FILES_SHOWN: usize = 3;
 
-/// Loads the listing of a snapshot, and enforces the limits of a project.
+/// Loads the listing of a snapshot. That of a run in place may have files with only a hash, and its
+/// limits are the user's.
 pub fn load(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
+    load_up_to(source, root, usize::MAX)
+}
+
+/// Loads the [available files](with_available_files) of a snapshot that somebody else has submitted,
+/// and enforces the limits of a project.
+pub fn load_within_limits(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
+    let snapshot = with_available_files(source, load_up_to(source, root, PROJECT_FILES_MAX)?)?;
+    check_size(snapshot.files().map(|(path, content)| (path, content.size)))?;
+    Ok(snapshot)
+}
+
+/// The part of a snapshot that can be unpacked. A file with only a hash is included if a blob has
+/// that hash. A credential file may be absent, because no bundle has one.
+pub fn with_available_files(source: &dyn BlobSource, snapshot: Tree) -> Result<Tree, Error> {
+    let mut entries = Vec::new();
+    for mut entry in snapshot.into_entries() {
+        if let EntryKind::File(content) = &mut entry.kind
+            && (!content.is_available() || has_credential_name(&entry.path))
+        {
+            if !content.is_available() {
+                content.location = FileLocation::Blob;
+            }
+            match ContentReader::new(source).open(content) {
+                Err(error) if error.code == Code::NotFound => continue,
+                opened => drop(opened?),
+            }
+        }
+        entries.push(entry);
+    }
+    Tree::new(entries)
+}
+
+fn load_up_to(source: &dyn BlobSource, root: Digest, files_max: usize) -> Result<Tree, Error> {
     let mut entries = Vec::new();
     tree::for_each_entry(source, root, Path::new(""), &mut |entry| {
-        if entries.len() == PROJECT_FILES_MAX {
-            return Err(invalid(format!("it has more than {PROJECT_FILES_MAX} files")));
+        if entries.len() == files_max {
+            return Err(invalid(format!("it has more than {files_max} files")));
         }
         if entry.content().is_some_and(|it| matches!(it.location, FileLocation::Bucket(_))) {
             return Err(invalid(format!("`{}` is in a bucket", display_path(&entry.path))));
@@ -37,9 +72,7 @@ pub fn load(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
         entries.push(entry);
         Ok(())
     })?;
-    let snapshot = Tree::new(entries)?;
-    check_size(snapshot.files().map(|(path, content)| (path, content.size)))?;
-    Ok(snapshot)
+    Tree::new(entries)
 }
 
 /// Writes a project into a new directory.
@@ -189,11 +222,27 @@ mod tests {
             let mut sink = store.writer().unwrap();
             let stored = Tree::new(entries.collect()).unwrap().store_listing(&mut sink).unwrap();
             sink.commit().unwrap();
-            load(&store, stored.reference.root).map(drop).map_err(|error| error.code)
+            load_within_limits(&store, stored.reference.root).map(drop).map_err(|error| error.code)
         };
         assert_eq!(load_files(PROJECT_FILES_MAX, 1), Ok(()));
         assert_eq!(load_files(PROJECT_FILES_MAX + 1, 1), Err(Code::BadProject));
         assert_eq!(load_files(2, PROJECT_BYTES_MAX), Err(Code::BadProject));
+    }
+
+    #[test]
+    fn a_file_with_only_a_hash_is_available_if_a_blob_has_that_hash() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let mut sink = store.writer().unwrap();
+        sink.append(Digest::of(b"a"), b"a", true).unwrap();
+        sink.commit().unwrap();
+        let entry = |name: &str, location| {
+            let hash = Digest::of(name.as_bytes());
+            Entry::file(name, FileContent { hash, size: 1, is_executable: false, location })
+        };
+        let recorded = ["a", "b"].map(|name| entry(name, FileLocation::Unstored));
+        let available = with_available_files(&store, Tree::new(recorded.into()).unwrap()).unwrap();
+        assert_eq!(available.entries(), [entry("a", FileLocation::Blob)]);
     }
 
     #[test]

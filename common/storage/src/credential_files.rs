@@ -28,11 +28,16 @@ const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 /// Whether the path `relative`, inside the project at `root`, is a credential file by its name, by
 /// its directory or by its content.
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
+    has_credential_name(relative) || has_key_or_token(&root.join(relative))
+}
+
+/// Whether a path is that of a credential file, by its name or by its directory.
+pub fn has_credential_name(relative: &Path) -> bool {
     static SETS: LazyLock<[GlobSet; 2]> =
         LazyLock::new(|| [&CREDENTIALS[..], &PUBLIC].map(glob_set));
     let [credentials, public] = &*SETS;
     let has_name = relative.ancestors().any(|path| credentials.is_match(path));
-    has_name && !public.is_match(relative) || has_key_or_token(&root.join(relative))
+    has_name && !public.is_match(relative)
 }
 
 fn glob_set(patterns: &[&str]) -> GlobSet {

@@ -4,6 +4,7 @@
 //! agree on what a run needs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
@@ -13,7 +14,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::value::Value;
 
-use crate::trace::Trace;
+use crate::trace::{Input, Observation, Trace};
 use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +67,26 @@ pub struct References<'a> {
     followed_nodes: HashSet<Digest>,
     followed_values: HashSet<Digest>,
     followed_traces: HashSet<Digest>,
+    hash_only: Option<HashOnly>,
+}
+
+/// Files that snapshots and traces record only by hash. A blob with such a hash need not exist, but
+/// one that came with an import stays as long as the run.
+#[derive(Default)]
+struct HashOnly {
+    files: HashSet<Digest>,
+    followed_snapshots: HashSet<Digest>,
+    followed_inputs: HashSet<Digest>,
+}
+
+impl HashOnly {
+    fn add_inputs(&mut self, inputs: &[Input]) {
+        self.files.extend(inputs.iter().filter_map(|input| match &input.observed {
+            Observation::State(state) => state.hash(),
+            Observation::Module(hash) => Some(*hash),
+            _ => None,
+        }));
+    }
 }
 
 impl<'a> References<'a> {
@@ -76,7 +97,32 @@ impl<'a> References<'a> {
             followed_nodes: HashSet::new(),
             followed_values: HashSet::new(),
             followed_traces: HashSet::new(),
+            hash_only: None,
         }
+    }
+
+    /// Starts to collect the files that are recorded only by hash. They are never visited.
+    pub fn collect_hash_only(&mut self) {
+        self.hash_only.get_or_insert_default();
+    }
+
+    /// The hashes that were collected since the last call.
+    pub fn take_hash_only(&mut self) -> HashSet<Digest> {
+        self.hash_only.as_mut().map(|it| std::mem::take(&mut it.files)).unwrap_or_default()
+    }
+
+    /// Visits the tree of a code snapshot.
+    pub fn snapshot(&mut self, root: Digest) -> Result<(), Error> {
+        self.tree(root)?;
+        let Some(hash_only) = &mut self.hash_only else { return Ok(()) };
+        if !hash_only.followed_snapshots.insert(root) {
+            return Ok(());
+        }
+        ignore_unreachable(tree::for_each_entry(self.source, root, Path::new(""), &mut |entry| {
+            let unstored = entry.content().filter(|content| !content.is_available());
+            hash_only.files.extend(unstored.map(|content| content.hash));
+            Ok(())
+        }))
     }
 
     pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
@@ -119,6 +165,13 @@ impl<'a> References<'a> {
         }
         (self.visit)(BlobUse::Whole(blob));
         ignore_unreachable(Trace::load(self.source, blob).and_then(|trace| {
+            if let Some(hash_only) = &mut self.hash_only {
+                hash_only.add_inputs(&trace.inputs);
+                if trace.shared_inputs.is_some_and(|it| hash_only.followed_inputs.insert(it)) {
+                    let shared = trace.load_shared_inputs(self.source);
+                    ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.0)))?;
+                }
+            }
             let log = trace.result.and_then(|result| result.log);
             trace
                 .shared_inputs
@@ -219,6 +272,20 @@ impl BlobUses {
         self.packs.retain(|pack, _| is_kept(pack.blob));
     }
 
+    /// Drops the uses of the files with these hashes.
+    pub fn remove_files(&mut self, hashes: &HashSet<Digest>) {
+        self.whole.retain(|blob| !hashes.contains(blob));
+        self.packs.retain(|_, members| {
+            members.retain(|member| !hashes.contains(&member.hash));
+            !members.is_empty()
+        });
+    }
+
+    /// The hashes of all blobs and packed files.
+    pub fn contents(&self) -> impl Iterator<Item = Digest> {
+        self.whole().chain(self.packs.values().flatten().map(|member| member.hash))
+    }
+
     /// The blobs that nothing else can stand in for.
     pub fn whole(&self) -> impl Iterator<Item = Digest> {
         self.whole.iter().copied()
@@ -262,21 +329,24 @@ impl BlobUses {
     }
 
     /// The selected packs whose files a store has as blobs of their own, each with those files.
-    /// They are imported together, so one query for each pack is enough.
+    /// They are imported together, apart from credentials, so probing both ends of a pack is enough.
     fn unpacked(
         &self,
         is_selected: impl Fn(Digest) -> bool,
         find_missing: FindMissing<'_>,
     ) -> Result<Vec<(Digest, Vec<Digest>)>, Error> {
         let selected = || self.packs.iter().filter(|(pack, _)| is_selected(pack.blob));
-        let first = |members: &BTreeSet<PackMember>| members.first().map(|member| member.hash);
-        let probes: Vec<Digest> = selected().filter_map(|(_, members)| first(members)).collect();
+        let ends = |members: &BTreeSet<PackMember>| {
+            [members.first(), members.last()].map(|member| member.map(|it| it.hash))
+        };
+        let probes = selected().flat_map(|(_, members)| ends(members)).flatten();
+        let probes: Vec<Digest> = probes.collect();
         if probes.is_empty() {
             return Ok(Vec::new());
         }
         let missing = find_missing(&probes)?;
         let unpacked = selected()
-            .filter(|(_, members)| first(members).is_some_and(|it| !missing.contains(&it)))
+            .filter(|(_, members)| ends(members).iter().flatten().any(|it| !missing.contains(it)))
             .map(|(pack, members)| (pack.blob, members.iter().map(|it| it.hash).collect()));
         Ok(unpacked.collect())
     }

@@ -10,12 +10,12 @@ use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::Submission;
 use dagmar_common::template::Template;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
-use dagmar_daemon::{clock, host_name};
+use dagmar_daemon::host_name;
 use dagmar_integrations::container_engine::local_image_digests;
 use dagmar_integrations::sinks::mlflow_tracker;
 
 use crate::data_parameters::DataMode;
-use crate::{ProjectDir, code_snapshot, git, in_place, run_names};
+use crate::{ProjectDir, code_snapshot, git, in_place, in_place_snapshot, run_names};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
 /// such as whether steps need a snapshot of the code.
@@ -71,7 +71,7 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && pipeline.configuration.export_target().is_some()
     }
 
-    /// Uploads the data, and the code unless steps run in place. Creates the MLflow run if one is
+    /// Uploads the data and the code. Creates the MLflow run if one is
     /// configured.
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         // Only a program can have its modules outside of the project.
@@ -102,6 +102,8 @@ impl<'a> SubmissionBuilder<'a> {
                 }
                 uploaded => uploaded?,
             }
+        } else if reuses_run {
+            self.add_in_place_snapshot(&mut submission)?;
         }
         Ok(submission)
     }
@@ -134,8 +136,10 @@ impl<'a> SubmissionBuilder<'a> {
         self.resolve_data(&mut pipeline, DataMode::Upload)?;
         let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() {
-            self.add_snapshot(&mut submission)?;
-        } else if may_share_files {
+            return self.add_snapshot(&mut submission).map(|()| submission);
+        }
+        self.add_in_place_snapshot(&mut submission)?;
+        if may_share_files {
             edit_graph(&mut submission, |graph| {
                 for notice in in_place::serialize_conflicting_frames(graph) {
                     self.notices.info(notice);
@@ -147,19 +151,22 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// Uploads a snapshot of the working tree, and makes the steps run in it.
     pub(crate) fn add_snapshot(&self, submission: &mut Submission) -> Result<(), Error> {
-        let Submission { graph, context, .. } = &*submission;
-        let (digest, _) =
-            code_snapshot::upload(self.service, self.project, graph, context, &self.notices)?;
-        submission.context.code_snapshot = Some(digest);
+        let Submission { graph, context, .. } = &mut *submission;
+        code_snapshot::record(self.service, self.project, graph, context, &self.notices)?;
         if !self.service.shares_working_tree() {
             // A cluster cannot look these up itself.
             let images = local_images(&submission.decode_graph()?).into_iter();
             let context = &mut submission.context;
             context.client_images =
                 images.map(|(name, digests)| (name, ImageDigests { digests })).collect();
-            context.code_identities = vec![git::identity(self.project.root(), clock::wall())];
         }
         Ok(())
+    }
+
+    /// Records the working tree for steps that run in it.
+    pub(crate) fn add_in_place_snapshot(&self, submission: &mut Submission) -> Result<(), Error> {
+        let Submission { graph, context, .. } = submission;
+        in_place_snapshot::record(self.service, self.project, graph, context, &self.notices)
     }
 
     /// Lets the steps log to MLflow, if the configuration names a tracking server.

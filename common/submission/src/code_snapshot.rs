@@ -9,31 +9,76 @@ use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use dagmar_api::{Notices, RunService};
 use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::{
     self, Function, Graph, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand,
 };
 use dagmar_common::ids::Digest;
+use dagmar_common::record::CodeIdentity;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
 use dagmar_storage::code_snapshot::check_size;
 use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
 };
 use dagmar_storage::{files, is_ignored_dir, regular_file};
-use git2::{ErrorCode, Repository, Status, StatusOptions};
+use git2::{Repository, Status, StatusOptions};
 use walkdir::WalkDir;
 
 use crate::ProjectDir;
+use crate::code_changes::{Baseline, DeclaredOutputs};
 use crate::data_parameters::data_path;
+use crate::git::{self, Checkout, CodeLookup, repository_of};
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
 const LISTED_PATHS_MAX: usize = 5;
 
 /// Maximum upload attempts for a project whose files keep changing.
 const UPLOAD_ATTEMPTS: usize = 4;
+
+/// The longest wait for the status of a large repository.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The files of a project that are not code, by their absolute paths.
+pub struct Exclusions<'a> {
+    project: &'a ProjectDir,
+    secrets: BTreeSet<PathBuf>,
+    /// Files and directories that steps get as parameters.
+    data: Vec<PathBuf>,
+}
+
+impl<'a> Exclusions<'a> {
+    pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
+        // A default is data even while another value replaces it.
+        let defaults = graph.parameters.iter().filter(|parameter| parameter.kind.is_data());
+        let defaults =
+            defaults.filter_map(|it| data_path(project, &it.default.as_ref()?.as_text()?));
+        let data = defaults.chain(context.data_paths.values().cloned());
+        let data = data.map(|path| project.root().join(path)).collect();
+        Exclusions { project, secrets: secret_paths(project, graph), data }
+    }
+
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        self.is_private(path) || self.is_data(path)
+    }
+
+    /// Whether a file contains secrets, or is an export of one of this directory's runs.
+    pub fn is_private(&self, path: &Path) -> bool {
+        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
+        self.secrets.iter().any(|secrets| path.starts_with(secrets))
+            || path.extension().is_some_and(|it| it == "tar")
+                && path.file_stem().is_some_and(is_run)
+    }
+
+    fn is_data(&self, path: &Path) -> bool {
+        self.data.iter().any(|data| path.starts_with(data))
+    }
+}
 
 /// The paths of a snapshot. Its files are read when it is written.
 pub struct CodeSnapshot {
@@ -54,23 +99,13 @@ impl CodeSnapshot {
     ) -> Result<CodeSnapshot, Error> {
         let graph = graph::decode(graph);
         let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        // A default is data even while another value replaces it.
-        let defaults = graph.parameters.iter().filter(|parameter| parameter.kind.is_data());
-        let defaults =
-            defaults.filter_map(|it| data_path(project, &it.default.as_ref()?.as_text()?));
-        let data = defaults.chain(context.data_paths.values().cloned());
-        let data: Vec<PathBuf> = data.map(|path| project.root().join(path)).collect();
-        CodeSnapshot::list_without(project, &secret_paths(project, &graph), &data)
+        CodeSnapshot::list_without(&Exclusions::of(project, &graph, context))
     }
 
-    fn list_without(
-        project: &ProjectDir,
-        secrets: &BTreeSet<PathBuf>,
-        data: &[PathBuf],
-    ) -> Result<CodeSnapshot, Error> {
-        let root = project.root();
+    fn list_without(exclusions: &Exclusions<'_>) -> Result<CodeSnapshot, Error> {
+        let (project, root) = (exclusions.project, exclusions.project.root());
         let (files, excluded, credentials) = Default::default();
-        let mut listing = Listing { project, secrets, data, files, excluded, credentials };
+        let mut listing = Listing { project, exclusions, files, excluded, credentials };
         match repository_of(root).map_err(|error| listing_error(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
@@ -120,18 +155,59 @@ impl CodeSnapshot {
 
     /// One line about the excluded files other than credentials; None if there are none.
     pub fn exclusion_notice(&self) -> Option<String> {
-        list(&self.excluded).map(|names| format!("excluded from the code snapshot: {names}"))
+        list_paths(&self.excluded).map(|names| format!("excluded from the code snapshot: {names}"))
     }
 
     /// A warning that lists the excluded credential files; None if there are none.
     pub fn credentials_warning(&self) -> Option<String> {
-        list(&self.credentials).map(|names| {
+        list_paths(&self.credentials).map(|names| {
             format!(
                 "untracked credential files are excluded from the code snapshot: {names}\n  use \
                  `secrets` for credentials, or `git add` a file that contains none"
             )
         })
     }
+}
+
+/// Uploads a snapshot of the project, and makes it the code of a run, with its commit.
+pub fn record(
+    service: &dyn RunService,
+    project: &ProjectDir,
+    graph: &[u8],
+    context: &mut RunContext,
+    notices: &Notices,
+) -> Result<Digest, Error> {
+    let started_at = clock::wall();
+    let (root, tree) = upload(service, project, graph, context, notices)?;
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    set_code(project, &graph, context, root, tree, started_at);
+    Ok(root)
+}
+
+/// Makes steps run in copies of a snapshot whose files were listed after `started_at`, and records
+/// its commit.
+pub fn set_code(
+    project: &ProjectDir,
+    graph: &Graph,
+    context: &mut RunContext,
+    root: Digest,
+    snapshot: Tree,
+    started_at: WallTime,
+) {
+    let (dir, outputs) = (project.root(), DeclaredOutputs::of(graph, context));
+    let mut identity = CodeLookup::start(dir).finish(STATUS_TIMEOUT);
+    git::check_tracked(&mut identity, Checkout::open(dir).as_ref(), &snapshot, &outputs);
+    if identity.dependable {
+        let baseline = Baseline::new(dir, snapshot, started_at, &identity.identifier, &outputs);
+        if let Some(changes) = baseline.changes() {
+            identity.add_doubt(&format!("{changes} changed during the upload"));
+        }
+    }
+    context.clear_code();
+    context.code_snapshot = Some(root);
+    context.code_identities =
+        vec![CodeIdentity { since: started_at, snapshot: Some(root), ..identity }];
 }
 
 /// Stores a snapshot of the project for the steps of a run to copy. Returns its root, which
@@ -166,11 +242,12 @@ pub fn upload(
 }
 
 /// `a, b and 3 more`; None if there are no paths.
-fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
-    let names = paths.iter().take(LISTED_PATHS_MAX);
+pub fn list_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
+    let mut paths = paths.into_iter();
+    let names = paths.by_ref().take(LISTED_PATHS_MAX);
     let names: Vec<String> =
-        names.map(|path| dagmar_common::error::escape_invisible(&path.to_string_lossy())).collect();
-    let more = match paths.len() - names.len() {
+        names.map(|path| escape_invisible(&path.as_ref().to_string_lossy())).collect();
+    let more = match paths.count() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
@@ -211,7 +288,7 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         let dirs = module_path.into_iter().flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
         let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| has(dir));
         if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
-            let dir = dagmar_common::error::escape_invisible(&dir.to_string_lossy());
+            let dir = escape_invisible(&dir.to_string_lossy());
             let message = format!(
                 "module `{module}` is in {dir}, but steps only get a copy of the current directory"
             );
@@ -220,21 +297,6 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-/// The repository that contains a directory; None if it ignores the directory.
-fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
-    let repository = match Repository::discover(directory) {
-        Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
-        found => found?,
-    };
-    let inside = repository.workdir().and_then(|top| directory.strip_prefix(top).ok());
-    let is_part = match inside {
-        None => false,
-        Some(inside) if inside == Path::new("") => true,
-        Some(inside) => !repository.is_path_ignored(inside)?,
-    };
-    Ok(is_part.then_some(repository))
 }
 
 fn listing_error(error: &git2::Error) -> Error {
@@ -251,9 +313,7 @@ fn ignore_rule(path: &str) -> String {
 /// The paths of a project, relative to it.
 struct Listing<'a> {
     project: &'a ProjectDir,
-    secrets: &'a BTreeSet<PathBuf>,
-    /// Files and directories that steps get as parameters.
-    data: &'a [PathBuf],
+    exclusions: &'a Exclusions<'a>,
     files: BTreeSet<PathBuf>,
     excluded: BTreeSet<PathBuf>,
     credentials: BTreeSet<PathBuf>,
@@ -264,7 +324,9 @@ impl Listing<'_> {
     fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
         let Some(top) = repository.workdir() else { return self.add_visible(directory) };
         // Git need not list a million files. These rules exist only in memory.
-        for path in self.data.iter().filter_map(|path| path.strip_prefix(top).ok()?.to_str()) {
+        for path in
+            self.exclusions.data.iter().filter_map(|path| path.strip_prefix(top).ok()?.to_str())
+        {
             repository
                 .add_ignore_rule(&ignore_rule(path))
                 .map_err(|error| listing_error(&error))?;
@@ -284,7 +346,7 @@ impl Listing<'_> {
                 // Git lists the content of a directory that ignores itself.
                 let parent = path.parent().filter(|it| *it != directory && is_ignored_dir(it));
                 self.exclude(parent.unwrap_or(&path));
-            } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
+            } else if entry.status().contains(Status::WT_NEW) && self.exclusions.is_private(&path) {
                 self.exclude(&path);
             } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
                 self.credentials.extend(self.inside(&path));
@@ -306,11 +368,11 @@ impl Listing<'_> {
             let entry = entry.map_err(|error| files::walk_error(directory, error))?;
             let (path, is_dir) = (entry.path(), entry.file_type().is_dir());
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
-            if !self.is_private(path) && self.is_credential(path) {
+            if !self.exclusions.is_private(path) && self.is_credential(path) {
                 self.credentials.extend(self.inside(path));
             } else if is_hidden
-                || self.is_data(path)
-                || self.is_private(path)
+                || self.exclusions.is_data(path)
+                || self.exclusions.is_private(path)
                 || is_dir && is_ignored_dir(path)
             {
                 self.exclude(path);
@@ -324,18 +386,6 @@ impl Listing<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Whether a file contains secrets, or is an export of one of this directory's runs.
-    fn is_private(&self, path: &Path) -> bool {
-        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
-        self.secrets.iter().any(|secrets| path.starts_with(secrets))
-            || path.extension().is_some_and(|it| it == "tar")
-                && path.file_stem().is_some_and(is_run)
-    }
-
-    fn is_data(&self, path: &Path) -> bool {
-        self.data.iter().any(|data| path.starts_with(data))
     }
 
     fn is_credential(&self, path: &Path) -> bool {
@@ -353,8 +403,10 @@ impl Listing<'_> {
     /// The path relative to the project. None for the state directory, `.git` and data.
     fn inside(&self, path: &Path) -> Option<PathBuf> {
         let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
-        let inside =
-            path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours && !self.is_data(path));
+        let inside = path
+            .strip_prefix(self.project.root())
+            .ok()
+            .filter(|_| !is_ours && !self.exclusions.is_data(path));
         inside.map(Path::to_owned)
     }
 }
@@ -377,8 +429,9 @@ mod tests {
 
     #[track_caller]
     fn check(root: &Path, files: &[&str], excluded: &str) {
-        let (project, data) = (ProjectDir::new(root, None), [root.join("raw [1]")]);
-        let code = CodeSnapshot::list_without(&project, &BTreeSet::new(), &data).unwrap();
+        let (project, data) = (&ProjectDir::new(root, None), vec![root.join("raw [1]")]);
+        let exclusions = Exclusions { project, secrets: BTreeSet::new(), data };
+        let code = CodeSnapshot::list_without(&exclusions).unwrap();
         let paths: Vec<&str> = code.paths().map(|path| path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
         let notice = code.exclusion_notice().unwrap_or_default();

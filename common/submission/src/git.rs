@@ -1,58 +1,132 @@
 //! Identity of the code in a directory: commit, changed files and remote, read with libgit2.
 
-use std::path::Path;
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use dagmar_common::record::CodeIdentity;
-use dagmar_common::time::WallTime;
-use git2::{ErrorCode, Repository, Status, StatusOptions};
+use dagmar_storage::tree::Tree;
+use git2::{ErrorCode, Index, Repository, Status, StatusOptions};
+
+use crate::code_changes::DeclaredOutputs;
+use crate::code_snapshot::list_paths;
 
 /// Changed files listed by name; the rest are counted.
 const LISTED_CHANGES_MAX: usize = 20;
-/// Longest wait for the git status of a large repository after the run has ended.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A lookup of the code identity that runs concurrently with the run.
-pub struct CodeLookup {
-    since: WallTime,
+/// A lookup of the commit and the changed files, which runs while a snapshot is taken.
+pub(crate) struct CodeLookup {
+    dir: PathBuf,
     found: Receiver<CodeIdentity>,
 }
 
 impl CodeLookup {
-    /// Starts the lookup on its own thread, so that no step waits for it. `on_found` gets the
-    /// result as soon as it is known.
-    pub fn start(
-        dir: &Path,
-        since: WallTime,
-        on_found: impl FnOnce(&CodeIdentity) + Send + 'static,
-    ) -> CodeLookup {
-        let (sender, found) = channel();
-        let dir = dir.to_owned();
-        let look_up = move || {
-            let code = read_identity(&dir, since);
-            on_found(&code);
-            // Sending fails if the run did not wait for the result.
-            let _ = sender.send(code);
-        };
-        // If no thread can be started, the sender is dropped and the identity is `unknown`.
+    pub fn start(dir: &Path) -> CodeLookup {
+        let ((sender, found), own_dir) = (channel(), dir.to_owned());
+        // Sending fails if nobody has waited for the result.
+        let look_up = move || _ = sender.send(read_identity(&own_dir, true));
+        // If no thread can be started, the sender is dropped, which `finish` takes for a timeout.
         let _ = std::thread::Builder::new().name("code-identity".to_owned()).spawn(look_up);
-        CodeLookup { since, found }
+        CodeLookup { dir: dir.to_owned(), found }
     }
 
-    /// A completed lookup, for an identity that the submitter has provided.
-    pub fn known(code: CodeIdentity) -> CodeLookup {
-        let (sender, found) = channel();
-        let since = code.since;
-        // The receiver is alive here.
-        let _ = sender.send(code);
-        CodeLookup { since, found }
+    /// Errors and a timeout are recorded in the identity.
+    pub fn finish(self, timeout: Duration) -> CodeIdentity {
+        self.found.recv_timeout(timeout).unwrap_or_else(|_| {
+            let mut identity = head(&self.dir);
+            identity.add_doubt("git status timed out");
+            identity
+        })
+    }
+}
+
+/// A directory as its repository sees it.
+pub(crate) struct Checkout {
+    /// The files and submodules in the index, relative to the directory.
+    pub tracked: HashSet<PathBuf>,
+    /// The files with ignore rules that are not in the directory, each after the directory to which
+    /// its rules are relative. Later ones take precedence.
+    pub outer_ignore_files: Vec<(PathBuf, PathBuf)>,
+}
+
+impl Checkout {
+    /// None if the directory is in no repository, or if its repository ignores it.
+    pub fn open(dir: &Path) -> Option<Checkout> {
+        let repository = repository_of(dir).ok()??;
+        let top = repository.workdir()?;
+        let inside = dir.strip_prefix(top).ok()?;
+        // libgit2 reads neither split nor sparse indexes.
+        let index = repository.index().or_else(|_| {
+            let mut index = Index::new()?;
+            index.read_tree(&repository.head()?.peel_to_tree()?).map(|()| index)
+        });
+        let index = index.ok()?;
+        let tracked = index.iter().filter_map(|entry| {
+            Path::new(OsStr::from_bytes(&entry.path)).strip_prefix(inside).ok().map(Path::to_owned)
+        });
+        let global = repository.config().and_then(|it| it.get_path("core.excludesFile")).ok();
+        let global = global.or_else(ignore::gitignore::gitconfig_excludes_path);
+        let excludes = global.into_iter().chain([repository.commondir().join("info/exclude")]);
+        let mut outer_ignore_files: Vec<_> = excludes.map(|file| (top.to_owned(), file)).collect();
+        let mut above = top.to_owned();
+        for name in inside {
+            outer_ignore_files.push((above.clone(), above.join(".gitignore")));
+            above.push(name);
+        }
+        Some(Checkout { tracked: tracked.collect(), outer_ignore_files })
+    }
+}
+
+/// The repository that contains a directory; None if it ignores the directory.
+pub(crate) fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
+    let repository = match Repository::discover(directory) {
+        Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
+        found => found?,
+    };
+    let inside = repository.workdir().and_then(|top| directory.strip_prefix(top).ok());
+    let is_part = match inside {
+        None => false,
+        Some(inside) if inside == Path::new("") => true,
+        Some(inside) => !repository.is_path_ignored(inside)?,
+    };
+    Ok(is_part.then_some(repository))
+}
+
+/// Records in the identity of a snapshot that the commit lacks some of its files.
+pub(crate) fn check_tracked(
+    identity: &mut CodeIdentity,
+    checkout: Option<&Checkout>,
+    snapshot: &Tree,
+    outputs: &DeclaredOutputs,
+) {
+    if identity.identifier.is_empty() {
+        return;
+    }
+    // An ancestor is tracked if it is a submodule.
+    let is_tracked = |path: &Path| {
+        checkout.is_some_and(|it| path.ancestors().any(|above| it.tracked.contains(above)))
+    };
+    let paths = snapshot.entries().iter().map(|entry| &*entry.path);
+    let untracked: Vec<&Path> =
+        paths.filter(|it| !is_tracked(it) && !outputs.contains(it)).collect();
+    if let Some(names) = list_paths(untracked) {
+        identity.add_doubt(&format!("untracked files: {names}"));
+    }
+}
+
+/// Reads the commit that is checked out, as often as needed.
+pub(crate) struct Head(Repository);
+
+impl Head {
+    pub fn open(dir: &Path) -> Option<Head> {
+        Repository::discover(dir).ok().map(Head)
     }
 
-    /// Waits for the result, with a timeout. Call this when the run has ended.
-    pub fn finish(self) -> CodeIdentity {
-        let timed_out = unknown(self.since, "git status timed out");
-        self.found.recv_timeout(LOOKUP_TIMEOUT).unwrap_or(timed_out)
+    pub fn commit(&self) -> Option<String> {
+        self.0.refname_to_id("HEAD").ok().map(|id| id.to_string())
     }
 }
 
@@ -94,18 +168,18 @@ fn host_and_path(url: &str) -> String {
     format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git"))
 }
 
-/// The identity of the code around `dir`. Errors and a timeout are recorded in it, not returned.
-pub fn identity(dir: &Path, since: WallTime) -> CodeIdentity {
-    CodeLookup::start(dir, since, |_| {}).finish()
+/// The commit of the code around `dir`, without a look at its files.
+pub(crate) fn head(dir: &Path) -> CodeIdentity {
+    read_identity(dir, false)
 }
 
-fn read_identity(dir: &Path, since: WallTime) -> CodeIdentity {
+fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
     let repository = match Repository::discover(dir) {
         Ok(repository) => repository,
         Err(error) if error.code() == ErrorCode::NotFound => {
-            return unknown(since, "not a git repository");
+            return unknown("not a git repository");
         }
-        Err(error) => return unknown(since, error.message()),
+        Err(error) => return unknown(error.message()),
     };
     let (identifier, error) = match repository.head().and_then(|head| head.peel_to_commit()) {
         Ok(commit) => (commit.id().to_string(), None),
@@ -114,25 +188,25 @@ fn read_identity(dir: &Path, since: WallTime) -> CodeIdentity {
         }
         Err(error) => (String::new(), Some(error.message().to_owned())),
     };
-    let changes = changes(&repository);
+    let changes = if with_changes { changes(&repository) } else { Ok(Vec::new()) };
     let (is_clean, message) = match (error, changes) {
         (Some(error), _) | (None, Err(error)) => (false, error),
         (None, Ok(changes)) => (changes.is_empty(), describe_changes(&changes)),
     };
     CodeIdentity {
-        since,
         identifier,
         kind: "git".to_owned(),
         dependable: is_clean,
         url: remote(&repository),
         message,
+        ..CodeIdentity::default()
     }
 }
 
 /// Lists tracked files that differ from the commit.
 fn changes(repository: &Repository) -> Result<Vec<String>, String> {
     let mut options = StatusOptions::new();
-    options.include_untracked(false).include_ignored(false).exclude_submodules(true);
+    options.include_untracked(false).include_ignored(false);
     let statuses = repository.statuses(Some(&mut options));
     let statuses = statuses.map_err(|error| error.message().to_owned())?;
     let changed = statuses.iter().filter(|entry| entry.status() != Status::CURRENT);
@@ -173,18 +247,12 @@ fn without_credentials(url: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-fn unknown(since: WallTime, reason: &str) -> CodeIdentity {
-    CodeIdentity {
-        since,
-        kind: "git".to_owned(),
-        message: reason.to_owned(),
-        ..CodeIdentity::default()
-    }
+fn unknown(reason: &str) -> CodeIdentity {
+    CodeIdentity { kind: "git".to_owned(), message: reason.to_owned(), ..CodeIdentity::default() }
 }
 
 #[cfg(test)]
 mod tests {
-    use dagmar_fixtures::NOON;
     use tempfile::TempDir;
 
     use super::*;
@@ -202,29 +270,26 @@ mod tests {
     fn every_kind_of_directory_has_an_identity() {
         let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
-        let missing = read_identity(dir, NOON);
+        let missing = read_identity(dir, true);
         assert_eq!((&*missing.message, missing.dependable), ("not a git repository", false));
 
         let repository = Repository::init(dir).unwrap();
         std::fs::write(dir.join("a.py"), "1\n").unwrap();
-        let unborn = read_identity(dir, NOON);
+        let unborn = read_identity(dir, true);
         assert_eq!((&*unborn.message, &*unborn.identifier), ("no commits yet", ""));
 
         commit(&repository, "a.py");
         std::fs::write(dir.join("result.csv"), "untracked").unwrap();
-        let clean = read_identity(dir, NOON);
+        let clean = read_identity(dir, true);
         assert_eq!((clean.dependable, &*clean.message, &*clean.url), (true, "", ""));
         assert_eq!(clean.identifier.len(), 40);
 
         repository.remote("origin", "https://anna:token@example.org/house.git").unwrap();
         std::fs::write(dir.join("a.py"), "2 + 2\n").unwrap();
-        let dirty = read_identity(dir, NOON);
+        let dirty = read_identity(dir, true);
         assert_eq!((dirty.dependable, &*dirty.message), (false, "changes found in a.py"));
         assert_eq!(dirty.url, "https://example.org/house.git");
-        let (sender, found) = channel();
-        let lookup = CodeLookup::start(dir, NOON, move |code| sender.send(code.clone()).unwrap());
-        assert_eq!(found.recv().as_ref(), Ok(&dirty), "known before the run has ended");
-        assert_eq!(lookup.finish(), dirty);
+        assert_eq!(CodeLookup::start(dir).finish(Duration::from_secs(60)), dirty);
     }
 
     #[test]

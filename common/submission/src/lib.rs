@@ -13,10 +13,12 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod builder;
+pub mod code_changes;
 pub mod code_snapshot;
 mod data_parameters;
 pub mod git;
 mod in_place;
+pub mod in_place_snapshot;
 pub mod pipeline_files;
 mod project_dir;
 mod retry;

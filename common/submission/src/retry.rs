@@ -108,6 +108,8 @@ impl SubmissionBuilder<'_> {
                 }
                 if context.code_snapshot.is_some() {
                     self.add_snapshot(&mut recorded)?;
+                } else {
+                    self.add_in_place_snapshot(&mut recorded)?;
                 }
                 return Ok(RetrySource::Current(Box::new(recorded)));
             }
@@ -126,7 +128,7 @@ impl SubmissionBuilder<'_> {
             return Ok(Some(format!("the schedule {schedule}")));
         }
         // In a directory, the recorded owner can come from `sudo`, a certificate or a pod even
-        // though the run is the caller's. Also, an in-place run has no code but the working tree.
+        // though the run is the caller's. Also, a run without a snapshot has no other code.
         if self.service.shares_working_tree()
             && (!has_recorded_code(context) || context.client_host == host_name())
         {
@@ -177,7 +179,7 @@ impl SubmissionBuilder<'_> {
 }
 
 fn has_recorded_code(context: &RunContext) -> bool {
-    context.code_snapshot.or(context.in_place_snapshot).is_some()
+    context.snapshot().is_some()
 }
 
 /// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.

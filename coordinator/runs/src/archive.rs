@@ -272,8 +272,7 @@ impl Archive {
         RunSummary::of(&self.manifest.record, &self.manifest.pipeline)
     }
 
-    /// The commits of the run. A local run finds them after its start, so they are in the manifest
-    /// instead of the context.
+    /// The commits of the run.
     pub fn code_identities(&self) -> &[CodeIdentity] {
         match &self.manifest.code[..] {
             [] => &self.manifest.record.context.code_identities,

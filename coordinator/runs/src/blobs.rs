@@ -54,7 +54,6 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
     references.values(&record.initial_parameters)?;
     references.values(&record.final_parameters)?;
     follow_snapshots(references, &record.context)?;
-    record.context.in_place_snapshot.into_iter().try_for_each(|root| references.tree(root))?;
     for entry in run_log.entries {
         match entry? {
             RunLogEntry::Node(node) => follow_step(references, &node)?,
@@ -76,8 +75,11 @@ pub fn follow_submission(
     follow_snapshots(references, &submission.context)
 }
 
-fn follow_snapshots(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
-    code_snapshots::all_snapshots(context).into_iter().try_for_each(|root| references.tree(root))
+pub fn follow_snapshots(
+    references: &mut References<'_>,
+    context: &RunContext,
+) -> Result<(), Error> {
+    code_snapshots::all_snapshots(context).into_iter().try_for_each(|it| references.snapshot(it))
 }
 
 /// The inputs count too: those of a kept step may come from a step that has run again since.

@@ -1,5 +1,5 @@
-//! The code snapshots of a run. After a retry with changed code it has several, because kept steps
-//! ran in the earlier ones.
+//! The code snapshots of a run. After a retry or a resume with changed code it has several, because
+//! kept steps ran with the earlier ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,12 @@ use dagmar_api::RunLog;
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::RunRecord;
 use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::{CodeIdentity, RunRecord};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_storage::references::BlobUses;
+use dagmar_storage::code_snapshot;
+use dagmar_storage::references::{BlobUse, BlobUses};
 use dagmar_storage::{BlobSource, InputFingerprints};
 
 use crate::RunBackend;
@@ -22,40 +23,51 @@ use crate::steps::for_each_step;
 /// How many steps can have a snapshot of their own. With more, all get the last one.
 const PINNED_STEPS_MAX: usize = 5_000;
 
-/// Records in the context of a run's next generation which snapshots the earlier ones had.
-pub(crate) fn inherit(next: &mut RunContext, record: &RunRecord) {
-    let snapshot = record.context.code_snapshot;
+/// Records in the context of a run's next generation which snapshots and commits the earlier ones
+/// had.
+pub fn inherit(next: &mut RunContext, record: &RunRecord) {
+    let (last, snapshot) = (&record.context, next.snapshot());
+    // The middle between two generations tolerates the most clock skew of workers.
+    let until =
+        WallTime(record.ended_at.unwrap_or(record.submitted_at).0.midpoint(clock::wall().0));
     next.step_snapshots.clear();
-    next.replaced_snapshots.clone_from(&record.context.replaced_snapshots);
-    if snapshot.is_some() && snapshot != next.code_snapshot {
-        // The middle between two generations tolerates the most clock skew of workers.
-        let until = record.ended_at.unwrap_or(record.submitted_at).0.midpoint(clock::wall().0);
-        next.replaced_snapshots.push(ReplacedSnapshot { until: Some(WallTime(until)), snapshot });
+    next.replaced_snapshots.clone_from(&last.replaced_snapshots);
+    if last.snapshot() != snapshot {
+        let replaced = ReplacedSnapshot { until: Some(until), snapshot: last.snapshot() };
+        next.replaced_snapshots.push(replaced);
     }
+    let identity = next.identity_of(snapshot).or_else(|| last.identity_of(Some(snapshot?)));
+    let identity = identity.map(|identity| CodeIdentity { since: until, ..identity.clone() });
+    next.code_identities = last.code_identities.iter().cloned().chain(identity).collect();
 }
 
-/// Makes steps run in the recorded code of `run`: its own snapshots, or the one that was exported
-/// with it. With neither, they run in place.
+/// Makes steps run in copies of the recorded code of `run`. Without a snapshot, they run in place.
 pub fn use_recorded(
     backend: &impl RunBackend,
     run: &RunId,
     context: &mut RunContext,
 ) -> Result<(), Error> {
+    if context.snapshot().is_none() {
+        context.clear_code();
+    }
+    context.code_snapshot = context.snapshot();
     // Only a directory has imported runs, whose files may be missing.
     if backend.working_tree().is_none() {
         return Ok(());
     }
-    let is_complete = |snapshot| {
-        let uses = BlobUses::collect(backend, |references| references.tree(snapshot))?;
-        Ok::<_, Error>(uses.unsatisfied(&|digests| blobs::missing(backend, digests))?.is_empty())
-    };
-    for snapshot in all_snapshots(context) {
-        if !is_complete(snapshot)? {
+    for root in all_snapshots(context) {
+        let snapshot = code_snapshot::load(backend, root);
+        let snapshot = match snapshot
+            .and_then(|it| code_snapshot::with_available_files(backend, it))
+        {
+            Err(error) if error.code == Code::NotFound => return Err(missing_snapshot_error(run)),
+            snapshot => snapshot?,
+        };
+        let mut uses = BlobUses::default();
+        snapshot.files().filter_map(|(_, file)| BlobUse::of(file)).for_each(|it| uses.insert(it));
+        if !uses.unsatisfied(&|digests| blobs::missing(backend, digests))?.is_empty() {
             return Err(missing_snapshot_error(run));
         }
-    }
-    if let (None, Some(exported)) = (context.code_snapshot, context.in_place_snapshot) {
-        context.code_snapshot = is_complete(exported)?.then_some(exported);
     }
     Ok(())
 }
@@ -72,8 +84,9 @@ pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
 /// false if all steps get the last snapshot.
 pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, Error> {
     let recorded = run_log.record.context;
+    let last = recorded.snapshot();
     let (mut pinned, replaced) = (recorded.step_snapshots, recorded.replaced_snapshots);
-    let mut default = recorded.code_snapshot;
+    let mut default = last;
     if !replaced.is_empty() {
         // The steps of each snapshot, including the last one.
         let mut paths = vec![Vec::new(); replaced.len() + 1];
@@ -85,9 +98,8 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
             }
             Ok(())
         })?;
-        let snapshot = |index: usize| {
-            replaced.get(index).map_or(recorded.code_snapshot, |entry| entry.snapshot)
-        };
+        let snapshot =
+            |index: usize| replaced.get(index).map_or(last, |entry| entry.snapshot).or(last);
         // The list is shortest if the most common snapshot is the default.
         let common = (0..paths.len()).max_by_key(|index| paths[*index].len()).unwrap_or_default();
         default = snapshot(common);
@@ -96,17 +108,17 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
                 .extend(paths.iter().filter_map(|path| Some((path.to_string(), snapshot(index)?))));
         }
     }
-    if pinned.is_empty() || pinned.len() > PINNED_STEPS_MAX {
+    if pinned.is_empty() && default == last || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }
     (next.code_snapshot, next.step_snapshots) = (default, pinned);
     Ok(true)
 }
 
-/// Every snapshot in which steps of a run ran.
+/// Every snapshot that attempts of a run had, the latest first.
 pub fn all_snapshots(context: &RunContext) -> Vec<Digest> {
     let replaced = context.replaced_snapshots.iter().filter_map(|entry| entry.snapshot);
-    let mut snapshots = Vec::from_iter(context.code_snapshot);
+    let mut snapshots = Vec::from_iter(context.snapshot());
     for snapshot in replaced.chain(context.step_snapshots.values().copied()) {
         if !snapshots.contains(&snapshot) {
             snapshots.push(snapshot);

@@ -101,6 +101,10 @@ pub fn unreferenced(
     };
     // One for all runs, which share most of their listings.
     let mut references = References::new(backend, &mut mark);
+    references.collect_hash_only();
+    let keep = |blobs: HashSet<Digest>| {
+        blobs.iter().for_each(|blob| _ = candidates.borrow_mut().remove(blob));
+    };
     for run in backend.all_runs()?.iter().filter(|run| !removed.contains(&run.run_id)) {
         if candidates.borrow().is_empty() {
             return Ok(HashSet::new());
@@ -110,8 +114,10 @@ pub fn unreferenced(
         if followed.is_err() && backend.all_runs()?.iter().any(|it| it.run_id == run.run_id) {
             followed?;
         }
+        keep(references.take_hash_only());
     }
     backend.follow_roots(removed, &mut references)?;
+    keep(references.take_hash_only());
     Ok(candidates.take())
 }
 

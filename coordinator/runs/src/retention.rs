@@ -101,7 +101,17 @@ impl RunFootprint {
         let end = run_log.record.ended_at.unwrap_or(start);
         let (first, last) = self.period.unwrap_or((start, end));
         self.period = Some((first.min(start), last.max(end)));
-        self.add_blobs(backend, |references| blobs::follow_run(references, run_log))?;
+        let mut hash_only = Vec::new();
+        self.add_blobs(backend, |references| {
+            // Only an import stores such files, and each of them would cost a request.
+            if !backend.has_shared_store() {
+                references.collect_hash_only();
+            }
+            blobs::follow_run(references, run_log)?;
+            hash_only.extend(references.take_hash_only());
+            Ok(())
+        })?;
+        self.blobs.extend(backend.blob_sizes(&hash_only)?.into_iter().map(|(blob, _)| blob));
         for_each_step(entries, |step| {
             for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
                 if self.attempts.insert(log.fence) {

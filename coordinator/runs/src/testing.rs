@@ -54,7 +54,7 @@ pub fn code() -> CodeIdentity {
         kind: "git".to_owned(),
         dependable: true,
         url: String::new(),
-        message: String::new(),
+        ..CodeIdentity::default()
     }
 }
 

@@ -50,6 +50,8 @@ mod tests {
             since: WallTime(1_500_000),
             url: "url".to_owned(),
             message: "message".to_owned(),
+            snapshot: Some(Digest([0; 32])),
+            is_change: true,
             ..CodeIdentity::from_worker("git", "commit")
         };
         let context = RunContext {
@@ -64,7 +66,8 @@ mod tests {
             "codeSnapshot": {"sha256": format!("{}=", "A".repeat(43))},
             "codeIdentities": [{
                 "since": "1970-01-01T00:00:01.500Z", "identifier": "commit", "kind": "git",
-                "dependable": true, "url": "url", "message": "message",
+                "dependable": true, "url": "url", "message": "message", "isChange": true,
+                "snapshot": {"sha256": format!("{}=", "A".repeat(43))},
             }],
         });
         assert_eq!(serde_json::to_value(&message).unwrap(), expected);

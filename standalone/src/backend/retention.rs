@@ -7,20 +7,21 @@ use std::io;
 use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, index};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, index};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
 use dagmar_worker::stages::spare_inputs_dir;
 
 use super::{StandaloneBackend, not_found};
-use crate::archiving;
 use crate::live_directory::{self, RunPresence};
+use crate::{archiving, recorded_code};
 
 /// File times lag behind the clock by up to one tick of the kernel.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
@@ -44,7 +45,7 @@ impl StandaloneBackend {
     }
 
     /// The submission ends when the result is dropped.
-    pub(super) fn take_submission_lock(&self) -> Option<File> {
+    pub(crate) fn take_submission_lock(&self) -> Option<File> {
         self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
@@ -125,6 +126,12 @@ impl Retention for StandaloneBackend {
             for listing in self.checkpoints_of(run)? {
                 references.tree(listing)?;
             }
+        }
+        // The log of a resumed run does not name its later snapshots.
+        for (run, _) in live_directory::list(&self.project)? {
+            let mut context = RunContext::default();
+            recorded_code::apply(&self.project.live_dir(&run), &mut context)?;
+            blobs::follow_snapshots(references, &context)?;
         }
         Ok(())
     }

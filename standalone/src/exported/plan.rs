@@ -5,12 +5,10 @@ use std::path::PathBuf;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::CodeIdentity;
 use dagmar_storage::BlobSource as _;
 use serde_json::{Value as Json, json};
 
 use super::ExportStore;
-use crate::code_identities;
 
 /// Everything that the processes of an exported run share, except its name.
 pub struct ExportPlan {
@@ -18,16 +16,13 @@ pub struct ExportPlan {
     pub graph: Digest,
     /// The configuration that the run log shows, with the hash of the project's files.
     pub context: RunContext,
-    pub code: CodeIdentity,
 }
 
 impl ExportPlan {
     /// Stores the plan and returns the hash by which the exported steps refer to it.
     pub fn upload(&self, store: &ExportStore) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
-        let code = code_identities::to_json(&self.code);
-        let plan =
-            json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
+        let plan = json!({ "graph": graph, "context": self.context.to_bytes().to_vec() });
         store.put(plan.to_string().as_bytes())
     }
 
@@ -46,9 +41,8 @@ impl ExportPlan {
         let plan: Json =
             serde_json::from_slice(&store.read_blob(digest)?).map_err(|_| invalid())?;
         let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(invalid)?;
-        let code = code_identities::from_json(&plan["code"]).ok_or_else(invalid)?;
         let context: Vec<u8> =
             serde_json::from_value(plan["context"].clone()).map_err(|_| invalid())?;
-        Ok(ExportPlan { graph, context: RunContext::from_bytes(&context)?, code })
+        Ok(ExportPlan { graph, context: RunContext::from_bytes(&context)? })
     }
 }

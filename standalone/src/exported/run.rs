@@ -20,7 +20,6 @@ use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_daemon::clock;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::log_segments::segment_path;
-use dagmar_submission::git::CodeLookup;
 
 use super::process::ExportedProcess;
 use super::records::{
@@ -376,8 +375,7 @@ impl ExportedRun {
         } else {
             records.download_listings(&self.store)
         };
-        let code = CodeLookup::known(self.plan.code.clone());
-        archiving::archive(&self.project, &process.live, run_log, code, None)
+        archiving::archive(&self.project, &process.live, run_log, None)
     }
 }
 

@@ -25,6 +25,7 @@ use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_runs::index;
 use dagmar_storage::files;
+use dagmar_submission::in_place_snapshot::SnapshotLimits;
 use jiff::{RoundMode, ToSpan, Unit, Zoned, ZonedRound};
 use serde::{Deserialize, Serialize};
 
@@ -54,10 +55,11 @@ impl ScheduleService for StandaloneBackend {
     /// Installs the schedule in systemd, or in cron if systemd is unavailable.
     fn set_schedule(&self, request: ScheduleRequest) -> Result<ScheduleResponse, Error> {
         let ScheduleRequest { name, schedule, submission, run_arguments, .. } = request;
-        let environment = INHERITED_VARIABLES.into_iter().filter_map(|name| {
-            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
-            Some((name.to_owned(), value))
-        });
+        let environment =
+            INHERITED_VARIABLES.into_iter().chain(SnapshotLimits::VARIABLES).filter_map(|name| {
+                let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+                Some((name.to_owned(), value))
+            });
         let local = LocalSchedule {
             directory: self.project.root().to_owned(),
             file: submission.context.pipeline_file.into(),

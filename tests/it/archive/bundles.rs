@@ -164,9 +164,8 @@ fn a_bundle_includes_the_project_files() {
     assert_eq!(other.dagmar(&["rm", "good"]).code, Some(0));
 
     project.write("job.sh", "echo another job\n");
-    let output = transfer("good");
-    assert!(output.contains("changed since the run: file job.sh"), "{output}");
-    let refused = other.dagmar(&["reproduce", "good"]);
-    assert!(refused.err.contains("file job.sh has changed since good ran"), "{refused:?}");
+    assert_eq!(transfer("good"), "");
+    assert_eq!(other.dagmar(&["retry", "good", "--step", "a"]).code, Some(0));
+    assert_eq!(other.dagmar(&["logs", "good/a:2"]).out, "said by the job\n");
     assert_eq!(other.list(""), ["r.tar"], "everything is in the state directory");
 }

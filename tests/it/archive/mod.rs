@@ -6,3 +6,4 @@ pub mod newer_formats;
 pub mod prerelease_formats;
 pub mod remove;
 pub mod send;
+pub mod snapshots;

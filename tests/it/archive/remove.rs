@@ -20,9 +20,16 @@ steps:
     catalog: {put: [same, own]}
 ";
 
+/// A project whose runs all have the same snapshot: one blob, which lists no files.
+fn unrecorded_project(pipeline: &str) -> TestProject {
+    let project = TestProject::with(pipeline);
+    project.write(".gitignore", "*\n");
+    project
+}
+
 #[test]
 fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
-    let project = TestProject::with(FILES);
+    let project = unrecorded_project(FILES);
     for (run, text) in [("one", "first canary"), ("two", "second canary")] {
         let output = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
         assert_eq!(output.code, Some(0), "{output:?}");
@@ -32,9 +39,9 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
     assert_not_stored(&project.path(".dagmar"), &["first canary"]);
     assert_eq!(project.dagmar(&["ls", "-q"]).out, "two\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 2, "the files of the other run stay");
+    assert_eq!(project.list(".dagmar/catalog").len(), 3, "the files of the other run stay");
     let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
-    assert_eq!(removed.out, "removed 1 run and 2 files\n", "{}", removed.err);
+    assert_eq!(removed.out, "removed 1 run and 3 files\n", "{}", removed.err);
     assert_eq!(project.list(".dagmar/catalog"), Vec::<String>::new());
     let refused = project.dagmar(&["rm"]);
     assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
@@ -88,16 +95,16 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
         assert_eq!(dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
         assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
     };
-    let project = TestProject::with(steps);
+    let project = unrecorded_project(steps);
     check(&|arguments| project.dagmar(arguments));
-    assert_eq!(project.list(".dagmar/catalog").len(), 2);
+    assert_eq!(project.list(".dagmar/catalog").len(), 3);
     let cluster = Cluster::with(steps);
     check(&|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn unreferenced_files_are_deleted_after_a_grace_period() {
-    let project = TestProject::with(FILES);
+    let project = unrecorded_project(FILES);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let orphan = project.path(".dagmar/catalog").join("a".repeat(64));
     fs::write(&orphan, "of an import that was killed").expect("the directory is writable");
@@ -108,7 +115,7 @@ fn unreferenced_files_are_deleted_after_a_grace_period() {
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 28 bytes\n");
     make_old(&orphan);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 2, "the run names them");
+    assert_eq!(project.list(".dagmar/catalog").len(), 3, "the run names them");
 }
 
 #[test]
@@ -130,7 +137,7 @@ steps:
 
 #[test]
 fn a_live_run_is_not_removed_and_keeps_its_files() {
-    let project = TestProject::with(
+    let project = unrecorded_project(
         "
 steps:
   write: {command: 'echo same > same', catalog: {put: [same]}}

@@ -38,7 +38,7 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
     assert_eq!(project.read("kept/files/r/city.txt"), "Oslo\n");
     assert_eq!(project.read("kept/files/r/tell.execution.log"), "told\n");
     let mut second = Command::new("grep");
-    second.args(["-r", "told", ".dagmar/catalog"]).current_dir(project.path(""));
+    second.args(["-rx", "told", ".dagmar/catalog"]).current_dir(project.path(""));
     let found = second.output().expect("grep starts");
     assert_eq!(found.status.code(), Some(1), "no second copy: {found:?}");
     let log: Json =

@@ -100,8 +100,9 @@ fn the_original_code_runs_without_touching_the_working_tree() {
 fn without_a_snapshot_the_original_code_must_still_be_there() {
     let project = TestProject::with("steps: {a: {command: sh a.sh}}");
     project.write("a.sh", "exit 1");
-    project.dagmar(&["run", "--run-id", "r"]);
-    assert_contains(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
+    let run =
+        project.command(&["run", "--run-id", "r"]).env("DAGMAR_SNAPSHOT_MAX_FILES", "0").output();
+    assert_eq!(run.unwrap().status.code(), Some(1));
     project.write("a.sh", "exit 0");
     let refused = project.dagmar(&["retry", "r", "--original"]).err;
     assert_contains(&refused, &["r has no code snapshot", "changed: file a.sh"]);

@@ -24,7 +24,10 @@ pub fn export(project: &TestProject) {
 
 /// A run log without the names, times and locations that differ from run to run.
 pub fn normalize_run_log(mut record: Json) -> Json {
-    const VOLATILE_KEYS: [&str; 12] = [
+    const VOLATILE_KEYS: [&str; 15] = [
+        "code_snapshot",
+        "code_identity",
+        "code_identities",
         "run_id",
         "run_config",
         "submitted",

@@ -463,7 +463,11 @@ impl Workspaces {
         if let Some(project) = &*project {
             return Ok(project.clone());
         }
-        let snapshot = code_snapshot::load(self, code)?;
+        let snapshot = if self.remote.is_some() {
+            code_snapshot::load_within_limits(self, code)?
+        } else {
+            code_snapshot::with_available_files(self, code_snapshot::load(self, code)?)?
+        };
         ContentReader::new(self).prefetch(snapshot.files().map(|(_, content)| content))?;
         Ok(project.insert(Arc::new(snapshot)).clone())
     }

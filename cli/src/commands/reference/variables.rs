@@ -12,6 +12,23 @@ pub const VARIABLES: &[(&str, &str)] = &[
     ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
     ("DAGMAR_DIR", "The directory that holds local runs and artifacts, instead of `.dagmar`."),
     (
+        "DAGMAR_SNAPSHOT_MAX_FILES",
+        "The number of project files that a run in place records. Default: 20000. `0` turns \
+         snapshots off.",
+    ),
+    (
+        "DAGMAR_SNAPSHOT_MAX_SIZE",
+        "The total size of the project files that a run in place stores. Default: `250MB`.",
+    ),
+    (
+        "DAGMAR_SNAPSHOT_MAX_FILE_SIZE",
+        "A run in place records only the hash of a larger project file. Default: `10MB`.",
+    ),
+    (
+        "DAGMAR_SNAPSHOT_MAX_HASHED_SIZE",
+        "The total size of the project files that a run in place records by hash. Default: `1GB`.",
+    ),
+    (
         "DAGMAR_CONFIGURATION_FILE",
         "The configuration file, like `-c`. Also read with the prefixes `RUNNABLE_` and `MAGNUS_`.",
     ),

@@ -115,6 +115,8 @@ fn extensions(context: &RunContext) -> Json {
         "pipeline_digest": context.pipeline_digest.map(|digest| digest.to_string()),
         "nested_files": (!context.nested_files.is_empty()).then(|| nested.collect::<Json>()),
         "code_snapshot": context.code_snapshot.map(|digest| digest.to_string()),
+        "in_place_snapshot": context.in_place_snapshot.map(|digest| digest.to_string()),
+        "snapshot_gaps": (!context.snapshot_gaps.is_empty()).then_some(&context.snapshot_gaps),
         "jobs": context.jobs,
     })
 }

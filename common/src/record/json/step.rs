@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::graph::{Function, NodeKind, StepArgument};
+use crate::ids::Digest;
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::artifacts::ArtifactLister;
@@ -39,8 +40,10 @@ pub(super) fn write_head<W: Write>(
     json.text_field("step_type", kind)?;
     json.text_field("message", &node.reason)?;
     json.field("mock", is_mocked)?;
+    let (context, last) = (&header.record.context, node.attempts.last());
+    write_snapshot(json, last.and_then(|_| node.code_snapshot(context, None)))?;
     json.array_field("code_identities")?;
-    let code = node.attempts.first().and_then(|first| code_at(header.code, first.started_at));
+    let code = last.and_then(|last| node.code_identity(context, header.code, last));
     if let Some(code) = code {
         write_code_identity(json, code)?;
     }
@@ -58,7 +61,7 @@ pub(super) fn write_head<W: Write>(
         _ => None,
     };
     for attempt in &node.attempts {
-        write_attempt(json, attempt, arguments, header)?;
+        write_attempt(json, node, attempt, arguments, header)?;
     }
     json.end_array()?;
     json.object_field("user_defined_metrics")?;
@@ -118,10 +121,11 @@ pub(super) fn write_parameters<W: Write>(
     json.end_object()
 }
 
-/// The last identity recorded before `started_at`. Attempts older than all identities get the first one,
-/// because the identity is looked up while the first steps already run.
-fn code_at(code: &[CodeIdentity], started_at: WallTime) -> Option<&CodeIdentity> {
-    code.iter().rfind(|code| code.since <= started_at).or(code.first())
+fn write_snapshot<W: Write>(json: &mut JsonWriter<W>, snapshot: Option<Digest>) -> io::Result<()> {
+    match snapshot {
+        Some(snapshot) => json.text_field("code_snapshot", &snapshot.to_string()),
+        None => json.field("code_snapshot", "null"),
+    }
 }
 
 fn write_code_identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) -> io::Result<()> {
@@ -136,6 +140,7 @@ fn write_code_identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) 
 
 fn write_attempt<W: Write>(
     json: &mut JsonWriter<W>,
+    node: &NodeRecord,
     attempt: &AttemptRecord,
     arguments: Option<&[StepArgument]>,
     header: RunLogHeader<'_>,
@@ -154,6 +159,13 @@ fn write_attempt<W: Write>(
     match arguments {
         Some(arguments) => write_attempt_arguments(json, attempt, arguments)?,
         None => write_attempt_parameters(json, attempt, header)?,
+    }
+    let context = &header.record.context;
+    write_snapshot(json, context.snapshot_at(&node.path, Some(attempt.started_at)))?;
+    json.key("code_identity")?;
+    match node.code_identity(context, header.code, attempt) {
+        Some(code) => write_code_identity(json, code)?,
+        None => json.raw("null")?,
     }
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;

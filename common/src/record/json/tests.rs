@@ -85,8 +85,8 @@ fn magnus_keys_come_first_and_in_their_order() {
     let step = &document["steps"]["extract"];
     assert_eq!(
         keys(step),
-        "name internal_name path status step_type message mock code_identities attempts \
-         user_defined_metrics branches data_catalog outputs ended_index"
+        "name internal_name path status step_type message mock code_snapshot code_identities \
+         attempts user_defined_metrics branches data_catalog outputs ended_index"
     );
     assert_eq!(
         keys(&step["code_identities"][0]),
@@ -96,8 +96,8 @@ fn magnus_keys_come_first_and_in_their_order() {
     let attempt = &step["attempts"][0];
     assert_eq!(
         keys(attempt),
-        "attempt_number start_time end_time duration status message parameters worker last_lines \
-         log granted_index recorded_index"
+        "attempt_number start_time end_time duration status message parameters code_snapshot \
+         code_identity worker last_lines log granted_index recorded_index"
     );
     assert_eq!(attempt["status"], "FAIL");
     assert_eq!(attempt["message"], "exit 1");

@@ -80,6 +80,7 @@ pub struct TreeWriter<'a> {
     open_pack: Vec<u8>,
     /// Large files that were not read, because their hashes were known.
     assumed: HashSet<Digest>,
+    reuses_only_whole_packs: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -104,7 +105,14 @@ impl<'a> TreeWriter<'a> {
             earlier_packs: HashMap::new(),
             open_pack: Vec::new(),
             assumed: HashSet::new(),
+            reuses_only_whole_packs: false,
         }
+    }
+
+    /// Makes the tree retain no bytes but its own. The remaining files of a pack are packed again,
+    /// apart from the new files, which are the most likely to change once more.
+    pub fn reusing_only_whole_packs(self) -> Self {
+        TreeWriter { reuses_only_whole_packs: true, ..self }
     }
 
     /// Offers a file of an earlier tree, so that an equal one is not stored again. Call it before
@@ -204,6 +212,9 @@ impl<'a> TreeWriter<'a> {
         reopen: &mut dyn FnMut(&Path) -> io::Result<File>,
     ) -> Result<StoredTree, Error> {
         let mut missing = self.check_reuse()?;
+        if self.reuses_only_whole_packs {
+            self.close_pack()?;
+        }
         let mut entries = std::mem::take(&mut self.entries);
         for Entry { path, kind } in &entries {
             let EntryKind::File(FileContent { hash, size, location: FileLocation::Blob, .. }) =
@@ -256,7 +267,8 @@ impl<'a> TreeWriter<'a> {
         for (PackState { pack, .. }, mut members) in self.packs.iter().zip(used) {
             members.sort_unstable();
             members.dedup();
-            if 2 * members.iter().map(|(_, size)| size).sum::<u64>() >= pack.size.into() {
+            let share = if self.reuses_only_whole_packs { 1 } else { 2 };
+            if share * members.iter().map(|(_, size)| size).sum::<u64>() >= pack.size.into() {
                 needed.insert(pack.blob);
             }
         }

@@ -133,7 +133,7 @@ pub struct StepInputs {
     pub values: Values,
     /// The names of values that take precedence over those which composites provide.
     pub overrides: Vec<Arc<str>>,
-    /// The code snapshot in which the step ran.
+    /// The snapshot of the project that the step had.
     pub snapshot: Option<Digest>,
     artifacts: Values,
     failures: Failures,
@@ -175,7 +175,7 @@ impl StepInputs {
             })?,
         };
         let context = &record.context;
-        let snapshot = step.code_snapshot(context, attempt).or(context.code_snapshot);
+        let snapshot = step.code_snapshot(context, attempt);
         let recorded = under_scope_names(&graph, path, &chosen.parameters);
         let overrides = recorded.iter().map(|(name, _)| name.clone()).collect();
         let merged = record.initial_parameters.iter().cloned().chain(recorded);

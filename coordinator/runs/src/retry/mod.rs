@@ -96,7 +96,6 @@ impl NextGeneration {
                 let mut recorded =
                     Submission::from_record(record.clone(), archive.graph()?, request);
                 code_snapshots::use_recorded(backend, &run, &mut recorded.context)?;
-                recorded.context.code_identities.clear();
                 (recorded, InvalidationScope::Definitions)
             }
         };
@@ -161,10 +160,6 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.schedule.clone_from(&last.schedule);
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;
-    if next.code_snapshot == last.code_snapshot {
-        next.code_identities.clear();
-    }
-    next.code_identities.splice(..0, last.code_identities.iter().cloned());
     code_snapshots::inherit(next, record);
 }
 

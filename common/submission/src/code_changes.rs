@@ -1,0 +1,117 @@
+//! Finds out whether a working tree has changed since its snapshot, from metadata alone.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::context::RunContext;
+use dagmar_common::graph::Graph;
+use dagmar_common::time::WallTime;
+use dagmar_storage::tree::{Entry, Tree};
+use dagmar_storage::{hash, regular_file};
+
+use crate::code_snapshot::list_paths;
+use crate::git::Head;
+
+/// File times lag behind the clock by up to one tick of the kernel. In microseconds.
+const CLOCK_TICK: i64 = 20_000;
+
+/// The files that the steps of a pipeline `put` or `keep`. They are results, not code.
+pub struct DeclaredOutputs(Vec<PathPattern>);
+
+impl DeclaredOutputs {
+    pub fn of(graph: &Graph, context: &RunContext) -> Self {
+        let tasks = graph.tasks.iter();
+        let mut texts: Vec<&String> =
+            tasks.flat_map(|task| task.catalog.put.iter().chain(&task.keep)).collect();
+        texts.sort_unstable();
+        texts.dedup();
+        // A pattern such as `*` stores the code, too.
+        texts.retain(|text| !text.trim_matches(['*', '.', '/']).is_empty());
+        let patterns = texts.into_iter().filter_map(|text| PathPattern::new(text).ok());
+        DeclaredOutputs(patterns.filter(|it| !it.matches(&context.pipeline_file)).collect())
+    }
+
+    pub fn contains(&self, path: &Path) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(path))
+    }
+}
+
+/// A working tree as it was when a snapshot was taken.
+pub struct Baseline {
+    root: PathBuf,
+    taken_at: WallTime,
+    entries: Vec<Entry>,
+    /// The repository, and the commit that was checked out.
+    head: Option<(Head, String)>,
+}
+
+impl Baseline {
+    /// `commit` is empty if there was none.
+    pub fn new(
+        root: &Path,
+        snapshot: Tree,
+        taken_at: WallTime,
+        commit: &str,
+        outputs: &DeclaredOutputs,
+    ) -> Self {
+        let mut entries = snapshot.into_entries();
+        entries.retain(|entry| !outputs.contains(&entry.path));
+        let head = if commit.is_empty() { None } else { Head::open(root) };
+        let head = head.map(|head| (head, commit.to_owned()));
+        Baseline { root: root.to_owned(), taken_at, entries, head }
+    }
+
+    /// What has changed, such as `HEAD, train.py`. A change that was reverted counts, too.
+    pub fn changes(&self) -> Option<String> {
+        let moved =
+            self.head.as_ref().filter(|(head, commit)| head.commit().as_ref() != Some(commit));
+        let changed = self.entries.iter().filter(|entry| self.has_changed(entry));
+        let changed = changed.map(|entry| entry.path.to_path_buf());
+        list_paths(&Vec::from_iter(moved.map(|_| PathBuf::from("HEAD")).into_iter().chain(changed)))
+    }
+
+    fn has_changed(&self, entry: &Entry) -> bool {
+        let path = self.root.join(&entry.path);
+        let Ok(metadata) = fs::symlink_metadata(&path) else { return true };
+        let changed_at = metadata
+            .ctime()
+            .saturating_mul(1_000_000)
+            .saturating_add(metadata.ctime_nsec() / 1_000);
+        let Some(content) = entry.content() else { return changed_at > self.taken_at.0 };
+        let is_same =
+            || regular_file::open(&path).and_then(hash).is_ok_and(|it| it == content.hash);
+        changed_at > self.taken_at.0
+            || metadata.len() != content.size
+            || changed_at > self.taken_at.0 - CLOCK_TICK && content.is_available() && !is_same()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::data::{FileContent, FileLocation};
+    use dagmar_common::ids::Digest;
+    use dagmar_daemon::clock;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn edits_and_deletions_count_unless_they_concern_outputs() {
+        let dir = TempDir::new().unwrap();
+        let entries = ["a", "b", "c", "out"].map(|name| {
+            fs::write(dir.path().join(name), "1").unwrap();
+            let (hash, location) = (Digest::of(b"1"), FileLocation::Blob);
+            Entry::file(name, FileContent { hash, size: 1, is_executable: false, location })
+        });
+        let outputs = DeclaredOutputs(vec![PathPattern::new("out").unwrap()]);
+        let tree = Tree::new(entries.into()).unwrap();
+        let baseline = Baseline::new(dir.path(), tree, clock::wall(), "", &outputs);
+        fs::write(dir.path().join("out"), "2").unwrap();
+        assert_eq!(baseline.changes(), None);
+        fs::write(dir.path().join("a"), "2").unwrap();
+        fs::remove_file(dir.path().join("c")).unwrap();
+        assert_eq!(baseline.changes().as_deref(), Some("a, c"));
+    }
+}

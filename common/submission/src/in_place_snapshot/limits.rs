@@ -1,0 +1,64 @@
+//! How much of a project a run in place records.
+
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::limits::{
+    PROJECT_BYTES_MAX, PROJECT_FILES_MAX, SNAPSHOT_FILE_BYTES_MAX, SNAPSHOT_HASHED_BYTES_MAX,
+};
+use dagmar_daemon::config::parse_size;
+
+pub const FILES_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_FILES";
+pub const SIZE_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_SIZE";
+pub const FILE_SIZE_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_FILE_SIZE";
+pub const HASHED_SIZE_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_HASHED_SIZE";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotLimits {
+    /// Zero turns snapshots off.
+    pub files: usize,
+    /// The total size of the files that are stored.
+    pub stored_bytes: u64,
+    /// A larger file is recorded by its hash.
+    pub file_bytes: u64,
+    /// The total size of the files that are recorded by their hash.
+    pub hashed_bytes: u64,
+}
+
+impl Default for SnapshotLimits {
+    fn default() -> Self {
+        SnapshotLimits {
+            files: PROJECT_FILES_MAX,
+            stored_bytes: PROJECT_BYTES_MAX,
+            file_bytes: SNAPSHOT_FILE_BYTES_MAX,
+            hashed_bytes: SNAPSHOT_HASHED_BYTES_MAX,
+        }
+    }
+}
+
+impl SnapshotLimits {
+    pub const VARIABLES: [&str; 4] =
+        [FILES_VARIABLE, SIZE_VARIABLE, FILE_SIZE_VARIABLE, HASHED_SIZE_VARIABLE];
+
+    pub fn from_environment() -> Result<Self, Error> {
+        let default = SnapshotLimits::default();
+        let count = |text: &str| text.parse().map_err(|_| "expected a number such as 50000");
+        Ok(SnapshotLimits {
+            files: read(FILES_VARIABLE, count)?.unwrap_or(default.files),
+            stored_bytes: read(SIZE_VARIABLE, parse_size)?.unwrap_or(default.stored_bytes),
+            file_bytes: read(FILE_SIZE_VARIABLE, parse_size)?.unwrap_or(default.file_bytes),
+            hashed_bytes: read(HASHED_SIZE_VARIABLE, parse_size)?.unwrap_or(default.hashed_bytes),
+        })
+    }
+}
+
+fn read<T>(
+    name: &str,
+    parse: impl Fn(&str) -> Result<T, &'static str>,
+) -> Result<Option<T>, Error> {
+    let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
+    let text = value.to_string_lossy();
+    parse(&text).map(Some).map_err(|expected| {
+        Error::new(Code::Usage, format!("invalid {name} \"{}\": {expected}", sanitize(&text)))
+    })
+}

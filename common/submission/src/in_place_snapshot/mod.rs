@@ -1,0 +1,348 @@
+//! The snapshot of a project whose steps run in place (decision 0062).
+//!
+//! Steps do not need it in order to run, so it never fails a run. The context says what it lacks.
+
+mod limits;
+mod listing;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use dagmar_api::{Notices, RunService};
+use dagmar_common::context::RunContext;
+use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::CodeIdentity;
+use dagmar_common::record::display::{format_bytes, format_count};
+use dagmar_daemon::clock;
+use dagmar_storage::credential_files::{has_credential_name, is_credential};
+use dagmar_storage::hash_memo::{FileStamp, HashMemo, KnownFiles};
+use dagmar_storage::tree::{
+    BlobSink, Entry, EntryKind, PackSize, StoredTree, TreeWriter, stays_inside,
+};
+use dagmar_storage::{hash, regular_file};
+pub use limits::SnapshotLimits;
+use limits::{FILES_VARIABLE, HASHED_SIZE_VARIABLE, SIZE_VARIABLE};
+use listing::{Exceeded, Listing, has_vanished};
+
+use crate::ProjectDir;
+use crate::code_changes::DeclaredOutputs;
+use crate::code_snapshot::{Exclusions, list_paths};
+use crate::git::{self, Checkout, CodeLookup};
+
+/// In the state directory.
+const MEMO_DIR: &str = "snapshot-hashes";
+/// The longest that a run waits for the status of a large repository.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Stores a snapshot of the working tree, and records it in `context` with its commit.
+pub fn record(
+    service: &dyn RunService,
+    project: &ProjectDir,
+    graph: &[u8],
+    context: &mut RunContext,
+    notices: &Notices,
+) -> Result<(), Error> {
+    let limits = SnapshotLimits::from_environment()?;
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let (root, started_at) = (project.root(), clock::wall());
+    let mut gaps = Gaps::default();
+    let recorded = if limits.files == 0 {
+        gaps.add(format!("all files ({FILES_VARIABLE} is 0)"));
+        None
+    } else {
+        take(service, project, &graph, context, limits, &mut gaps)
+    };
+    let (snapshot, identity) = recorded.unwrap_or_else(|| {
+        let mut identity = git::head(root);
+        identity.add_doubt("the project was not recorded");
+        (None, identity)
+    });
+    if let Some(warning) = gaps.warning() {
+        notices.warn(warning);
+    }
+    context.in_place_snapshot = snapshot;
+    context.snapshot_time = Some(started_at);
+    context.snapshot_gaps = gaps.all;
+    context.code_identities = vec![CodeIdentity { since: started_at, snapshot, ..identity }];
+    Ok(())
+}
+
+fn take(
+    service: &dyn RunService,
+    project: &ProjectDir,
+    graph: &Graph,
+    context: &RunContext,
+    limits: SnapshotLimits,
+    gaps: &mut Gaps,
+) -> Option<(Option<Digest>, CodeIdentity)> {
+    let (root, listed_at) = (project.root(), SystemTime::now());
+    let lookup = CodeLookup::start(root);
+    let (checkout, exclusions) = (Checkout::open(root), Exclusions::of(project, graph, context));
+    let files = list(root, checkout.as_ref(), &exclusions, limits, gaps)?;
+    let is_complete = gaps.unexpected.is_empty();
+    let mut written = None;
+    // From here until the run has started, `rm` and garbage collection wait.
+    let uploaded = service.upload(&|_| {}, &mut |sink| {
+        let memo = HashMemo::new(&project.state().join(MEMO_DIR), root);
+        let writer = SnapshotWriter { root, files: &files, limits, listed_at, memo };
+        writer.write(sink).map(|result| written = Some(result))
+    });
+    if let Err(error) = uploaded {
+        gaps.add_unexpected(format!("all files ({})", error.message));
+        return None;
+    }
+    let (stored, skipped) = written?;
+    skipped.report(gaps);
+    let mut identity = lookup.finish(STATUS_TIMEOUT);
+    let outputs = DeclaredOutputs::of(graph, context);
+    git::check_tracked(&mut identity, checkout.as_ref(), &stored.tree, &outputs);
+    if !is_complete {
+        identity.add_doubt("the project was recorded in part");
+    }
+    Some((Some(stored.reference.root), identity))
+}
+
+/// The files to record, sorted by path. None if not even those that git tracks fit.
+fn list(
+    root: &Path,
+    checkout: Option<&Checkout>,
+    exclusions: &Exclusions<'_>,
+    limits: SnapshotLimits,
+    gaps: &mut Gaps,
+) -> Option<Vec<(PathBuf, Metadata)>> {
+    let describe = |exceeded| match exceeded {
+        Exceeded::Files => {
+            let files = format_count(limits.files as u64, "file");
+            format!("the project has more than {files}, the limit of {FILES_VARIABLE}")
+        }
+        Exceeded::StoredBytes => {
+            let size = format_bytes(limits.stored_bytes);
+            format!("the project is larger than {size}, the limit of {SIZE_VARIABLE}")
+        }
+    };
+    let mut listing = Listing::new(root, exclusions, limits);
+    let tracked = checkout.map_or(Ok(()), |checkout| listing.add_tracked(checkout));
+    let has_tracked = tracked.is_ok() && !listing.files.is_empty();
+    if let Err(exceeded) = tracked.and_then(|()| listing.add_untracked(checkout)) {
+        if !has_tracked {
+            gaps.add_unexpected(format!("all files ({})", describe(exceeded)));
+            return None;
+        }
+        gaps.add_unexpected(format!("all untracked files ({})", describe(exceeded)));
+    }
+    let Listing { mut files, mut unreadable, .. } = listing;
+    unreadable.sort();
+    if let Some(names) = list_paths(&unreadable) {
+        gaps.add_unexpected(format!("{names} (unreadable)"));
+    }
+    if let Some(names) = list_paths(&remove_unhashable(&mut files, limits)) {
+        let size = format_bytes(limits.hashed_bytes);
+        gaps.add_unexpected(format!(
+            "{names} (large files exceed {size}, the limit of {HASHED_SIZE_VARIABLE})"
+        ));
+    }
+    files.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+    // The index still lists the files of a directory that has become a link.
+    files.dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
+    Some(files)
+}
+
+/// Removes the largest files until the others can be hashed within the limit, and returns them.
+fn remove_unhashable(files: &mut Vec<(PathBuf, Metadata)>, limits: SnapshotLimits) -> Vec<PathBuf> {
+    let is_large = |(_, metadata): &mut (PathBuf, Metadata)| {
+        metadata.is_file() && metadata.len() > limits.file_bytes
+    };
+    let mut large: Vec<_> = files.extract_if(.., is_large).collect();
+    large.sort_unstable_by(|a, b| (a.1.len(), &a.0).cmp(&(b.1.len(), &b.0)));
+    let (mut total, mut removed) = (0_u64, Vec::new());
+    for (path, metadata) in large {
+        total = total.saturating_add(metadata.len());
+        if total <= limits.hashed_bytes {
+            files.push((path, metadata));
+        } else {
+            removed.push(path);
+        }
+    }
+    removed
+}
+
+/// What a snapshot lacks.
+#[derive(Default)]
+struct Gaps {
+    all: Vec<String>,
+    /// Those that are not by design.
+    unexpected: Vec<String>,
+}
+
+impl Gaps {
+    fn add(&mut self, gap: String) {
+        self.all.push(gap);
+    }
+
+    fn add_unexpected(&mut self, gap: String) {
+        self.unexpected.push(gap.clone());
+        self.add(gap);
+    }
+
+    fn warning(&self) -> Option<String> {
+        (!self.unexpected.is_empty()).then(|| {
+            format!(
+                "this run does not record {}\n  to exclude files that no step needs, add them to \
+                 .gitignore",
+                self.unexpected.join(", or ")
+            )
+        })
+    }
+}
+
+/// Listed files that are not in the snapshot.
+#[derive(Default)]
+struct Skipped {
+    credentials: Vec<PathBuf>,
+    outside_links: Vec<PathBuf>,
+    unreadable: Vec<PathBuf>,
+}
+
+impl Skipped {
+    fn report(&self, gaps: &mut Gaps) {
+        if let Some(names) = list_paths(&self.credentials) {
+            gaps.add(format!("{names} (credentials)"));
+        }
+        if let Some(names) = list_paths(&self.outside_links) {
+            gaps.add(format!("{names} (links that leave the project)"));
+        }
+        if let Some(names) = list_paths(&self.unreadable) {
+            gaps.add_unexpected(format!("{names} (unreadable)"));
+        }
+    }
+}
+
+struct SnapshotWriter<'a> {
+    root: &'a Path,
+    files: &'a [(PathBuf, Metadata)],
+    limits: SnapshotLimits,
+    /// No later than the metadata of `files` was read.
+    listed_at: SystemTime,
+    memo: HashMemo,
+}
+
+impl SnapshotWriter<'_> {
+    /// Reads only the files that the memo does not know, and stores only what is new.
+    fn write(&self, sink: &mut dyn BlobSink) -> Result<(StoredTree, Skipped), Error> {
+        let (mut sink, known) = (OnlyMissing { sink, has_written: false }, self.memo.load());
+        // A remembered file may change or vanish just when it has to be stored again. Without the
+        // memo, each file is opened only once.
+        let written = self.write_with(&mut sink, &known);
+        let (stored, skipped) =
+            written.or_else(|_| self.write_with(&mut sink, &KnownFiles::default()))?;
+        let remembered = || {
+            self.files.iter().filter_map(|(path, metadata)| {
+                let stamp = FileStamp::of(metadata).if_settled(self.listed_at);
+                Some((stamp, stored.tree.get(path)?.content()?))
+            })
+        };
+        if sink.has_written || remembered().any(|(stamp, _)| known.hash(stamp).is_none()) {
+            self.memo.replace(remembered());
+        }
+        Ok((stored, skipped))
+    }
+
+    fn write_with(
+        &self,
+        sink: &mut dyn BlobSink,
+        known: &KnownFiles,
+    ) -> Result<(StoredTree, Skipped), Error> {
+        // Nothing of a removed run may live on in the packs of later ones.
+        let mut writer = TreeWriter::new(sink, PackSize::CODE).reusing_only_whole_packs();
+        known.packed().for_each(|content| writer.reuse(&content));
+        let mut skipped = Skipped::default();
+        for (path, metadata) in self.files {
+            let (path, hash) = (path.clone(), known.hash(FileStamp::of(metadata)));
+            // The content of a remembered file has been searched before.
+            let is_credential = match hash {
+                Some(_) => has_credential_name(&path),
+                None => is_credential(self.root, &path),
+            };
+            if is_credential {
+                skipped.credentials.push(path);
+                continue;
+            }
+            let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+            match self.read(&path, metadata, hash) {
+                Ok(Source::Link(target)) if stays_inside(&path, &target) => {
+                    let kind = EntryKind::Link(target.into());
+                    writer.add_entry(Entry { path: path.into(), kind })?;
+                }
+                Ok(Source::Link(_)) => skipped.outside_links.push(path),
+                Ok(Source::Remembered(hash)) => {
+                    writer.add_hashed(path, hash, size, is_executable)?
+                }
+                Ok(Source::Open(file)) => _ = writer.add_file(path, file)?,
+                Ok(Source::HashOnly(hash)) => {
+                    let location = FileLocation::Unstored;
+                    let content = FileContent { hash, size, is_executable, location };
+                    writer.add_entry(Entry::file(path, content))?;
+                }
+                Err(error) if has_vanished(&error) => {}
+                Err(_) => skipped.unreadable.push(path),
+            }
+        }
+        let stored = writer.finish(&mut |path| regular_file::open(&self.root.join(path)))?;
+        Ok((stored, skipped))
+    }
+
+    fn read(&self, path: &Path, metadata: &Metadata, known: Option<Digest>) -> io::Result<Source> {
+        let open = || regular_file::open(&self.root.join(path));
+        Ok(match known {
+            _ if metadata.is_symlink() => Source::Link(fs::read_link(self.root.join(path))?),
+            Some(known) if metadata.len() > self.limits.file_bytes => Source::HashOnly(known),
+            // A log may grow meanwhile.
+            None if metadata.len() > self.limits.file_bytes => {
+                Source::HashOnly(hash(open()?.take(metadata.len()))?)
+            }
+            Some(known) => Source::Remembered(known),
+            None => Source::Open(open()?),
+        })
+    }
+}
+
+enum Source {
+    Link(PathBuf),
+    Remembered(Digest),
+    Open(File),
+    HashOnly(Digest),
+}
+
+/// Skips the blobs that a sink has, so that an unchanged project causes no write and no sync.
+struct OnlyMissing<'a> {
+    sink: &'a mut dyn BlobSink,
+    has_written: bool,
+}
+
+impl BlobSink for OnlyMissing<'_> {
+    fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        self.sink.missing(blobs)
+    }
+
+    fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
+        if self.sink.missing(&[blob])?.is_empty() {
+            return Ok(());
+        }
+        self.has_written = true;
+        self.sink.put_bytes(blob, bytes)
+    }
+
+    fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        self.has_written = true;
+        self.sink.put_file(file, path)
+    }
+}

@@ -1,0 +1,259 @@
+//! Files that a run has recorded only by hash: the large files of its snapshots, and the inputs in
+//! its traces. While the originals are unchanged, they can become blobs with those hashes.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::File;
+use std::io::{ErrorKind, Seek as _};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::trace::{FileState, Input, Observation, Trace};
+use dagmar_storage::tree::Tree;
+use dagmar_storage::{BlobStore, hash, regular_file};
+use dagmar_submission::STATE_DIR;
+use dagmar_submission::code_snapshot::list_paths;
+
+/// Where the operating system keeps its programs and libraries. Nobody misses them in a bundle.
+const SYSTEM_DIRS: [&str; 7] = ["/bin", "/etc", "/lib", "/lib64", "/nix", "/sbin", "/usr"];
+
+/// Why a file is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Omission {
+    Changed,
+    Missing,
+    Unreadable,
+    TooLarge,
+    External,
+    Private,
+}
+
+/// Paths are relative in the project, and absolute outside.
+#[derive(Default)]
+pub struct Omissions(BTreeMap<Omission, BTreeSet<PathBuf>>);
+
+impl Omissions {
+    pub fn add(&mut self, reason: Omission, path: &Path) {
+        self.0.entry(reason).or_default().insert(path.to_owned());
+    }
+
+    pub fn has(&self, reason: Omission) -> bool {
+        self.0.contains_key(&reason)
+    }
+
+    /// One line for each reason.
+    pub fn lines(&self) -> Vec<String> {
+        let line = |(reason, paths): (&Omission, &BTreeSet<PathBuf>)| {
+            let reason = match reason {
+                Omission::Changed => "changed since the run",
+                Omission::Missing => "not found",
+                Omission::Unreadable => "unreadable",
+                Omission::TooLarge => "over the size limit",
+                Omission::External => "outside the project",
+                Omission::Private => "may contain credentials",
+            };
+            Some(format!("{reason}: {}", list_paths(paths)?))
+        };
+        self.0.iter().filter_map(line).collect()
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct HashOnlyFile {
+    pub size: u64,
+    pub path: PathBuf,
+    pub hash: Digest,
+}
+
+pub struct HashOnlyFiles<'a> {
+    root: &'a Path,
+    store: &'a BlobStore,
+    /// Canonical paths outside the project below which inputs are wanted.
+    external: &'a [PathBuf],
+    /// The smallest first.
+    files: BTreeSet<HashOnlyFile>,
+    /// Contents that steps of the run have written, and will write again.
+    produced: HashSet<Digest>,
+    visited: HashSet<Digest>,
+    pub omissions: Omissions,
+}
+
+impl<'a> HashOnlyFiles<'a> {
+    pub fn new(root: &'a Path, store: &'a BlobStore, external: &'a [PathBuf]) -> Self {
+        let (files, produced, visited, omissions) = Default::default();
+        HashOnlyFiles { root, store, external, files, produced, visited, omissions }
+    }
+
+    pub fn add_snapshot(&mut self, snapshot: &Tree) {
+        for (path, content) in snapshot.files().filter(|(_, content)| !content.is_available()) {
+            let (size, path, hash) = (content.size, path.to_owned(), content.hash);
+            self.files.insert(HashOnlyFile { size, path, hash });
+        }
+    }
+
+    /// A trace that is missing or invalid adds nothing.
+    pub fn add_trace(&mut self, blob: Digest) -> Result<(), Error> {
+        if !self.visited.insert(blob) {
+            return Ok(());
+        }
+        let added = Trace::load(self.store, blob).and_then(|trace| {
+            self.produced.extend(trace.writes.iter().filter_map(|write| write.state.hash()));
+            trace.inputs.iter().for_each(|input| self.add_input(input));
+            if trace.shared_inputs.is_some_and(|shared| self.visited.insert(shared)) {
+                trace.load_shared_inputs(self.store)?.0.iter().for_each(|it| self.add_input(it));
+            }
+            Ok(())
+        });
+        match added {
+            Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(()),
+            added => added,
+        }
+    }
+
+    fn add_input(&mut self, Input { path, observed }: &Input) {
+        let path = path.as_path();
+        let (hash, size) = match observed {
+            Observation::State(FileState::File { hash, size: size @ 1.., .. }) => (*hash, *size),
+            // A trace does not have the size of a module.
+            Observation::Module(hash) if *hash != Digest::of(b"") => {
+                (*hash, self.root.join(path).metadata().map_or(0, |metadata| metadata.len()))
+            }
+            Observation::State(FileState::Credential(_)) => {
+                if !self.is_installed(path) {
+                    self.omissions.add(Omission::Private, path);
+                }
+                return;
+            }
+            _ => return,
+        };
+        self.files.insert(HashOnlyFile { size, path: path.to_owned(), hash });
+    }
+
+    /// Passes each available content to `take` once, up to `bytes_max` in total, and returns what
+    /// is left out. `is_stored` accepts the contents that are not needed, and `is_secret` the files
+    /// from which the run reads secrets.
+    pub fn collect(
+        mut self,
+        bytes_max: u64,
+        is_stored: impl Fn(Digest) -> bool,
+        is_secret: impl Fn(&Path) -> bool,
+        mut take: impl FnMut(&HashOnlyFile, File) -> Result<(), Error>,
+    ) -> Result<Omissions, Error> {
+        let (mut taken, mut remaining) = (HashSet::new(), bytes_max);
+        for mut file in std::mem::take(&mut self.files) {
+            let HashOnlyFile { path, hash, .. } = &file;
+            let is_requested = self.external.iter().any(|above| path.starts_with(above));
+            if taken.contains(hash)
+                || is_stored(*hash)
+                || self.produced.contains(hash)
+                || !is_requested && self.is_installed(path)
+            {
+                continue;
+            }
+            let opened = if self.is_private(path) || is_secret(&self.root.join(path)) {
+                Err(Omission::Private)
+            } else if path.is_absolute() && !is_requested {
+                Err(Omission::External)
+            } else {
+                self.open(&file, remaining)
+            };
+            match opened {
+                Ok((opened, size)) => {
+                    (file.size, remaining) = (size, remaining - size);
+                    taken.insert(file.hash);
+                    take(&file, opened)?;
+                }
+                Err(reason) => self.omissions.add(reason, &file.path),
+            }
+        }
+        Ok(self.omissions)
+    }
+
+    /// Whether a file belongs to the system or to an environment, which is rebuilt instead.
+    fn is_installed(&self, path: &Path) -> bool {
+        let is_environment = |dir: &Path| {
+            let has = |name: &str| self.root.join(dir).join(name).exists();
+            has("pyvenv.cfg") || has("conda-meta") || has("bin/python3") && has("include")
+        };
+        SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
+            || path.iter().any(|name| name == "site-packages")
+            || path.ancestors().skip(1).filter(|dir| dir.parent().is_some()).any(is_environment)
+    }
+
+    /// The trace of an imported run may claim anything about a file. The state directory has the
+    /// salt, and the configuration of a repository may have a token.
+    fn is_private(&self, path: &Path) -> bool {
+        let is_state = |name: &str| name == ".git" || name.starts_with(STATE_DIR);
+        path.parent().into_iter().flatten().filter_map(|name| name.to_str()).any(is_state)
+            || is_credential(self.root, path)
+    }
+
+    /// Returns the content with its size: from the store if the run was imported with it.
+    fn open(&self, wanted: &HashOnlyFile, bytes_max: u64) -> Result<(File, u64), Omission> {
+        let to_omission = |error: std::io::Error| match error.kind() {
+            ErrorKind::NotFound => Omission::Missing,
+            _ => Omission::Unreadable,
+        };
+        let stored = self.store.read(wanted.hash).ok();
+        let is_verified = stored.is_some();
+        let original = || regular_file::open(&self.root.join(&wanted.path));
+        let mut file = stored.map_or_else(original, Ok).map_err(to_omission)?;
+        let size = file.metadata().map_err(to_omission)?.len();
+        if !is_verified && size != wanted.size {
+            return Err(Omission::Changed);
+        }
+        if size > bytes_max {
+            return Err(Omission::TooLarge);
+        }
+        if !is_verified && hash(&file).map_err(to_omission)? != wanted.hash {
+            return Err(Omission::Changed);
+        }
+        file.rewind().map(|()| (file, size)).map_err(to_omission)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use dagmar_storage::trace::TracedPath;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn only_unchanged_public_inputs_within_the_limit_are_taken() {
+        let dir = TempDir::new().unwrap();
+        let (root, external) = (dir.path().join("project"), [dir.path().join("asked")]);
+        let store = BlobStore::open(&root.join(".dagmar/catalog")).unwrap();
+        let mut files = HashOnlyFiles::new(&root, &store, &external);
+        let (asked, other) = (external[0].clone(), dir.path().join("other"));
+        let inside = ["a.csv", "edited", "gone", ".env", ".dagmar/salt", "very-large.csv"];
+        for path in inside.map(PathBuf::from).into_iter().chain([asked, other.clone()]) {
+            let text = path.file_name().unwrap().to_str().unwrap();
+            fs::write(root.join(&path), text).unwrap();
+            let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
+            let observed = Observation::State(FileState::File { hash, size, is_executable: false });
+            files.add_input(&Input { path: TracedPath::new(&path), observed });
+        }
+        fs::write(root.join("edited"), "EDITED").unwrap();
+        fs::remove_file(root.join("gone")).unwrap();
+
+        let mut taken = BTreeSet::new();
+        let take = |_: &HashOnlyFile, file| {
+            taken.insert(std::io::read_to_string(file).unwrap());
+            Ok(())
+        };
+        let omissions = files.collect(20, |_| false, |_| false, take).unwrap();
+        assert_eq!(Vec::from_iter(taken), ["a.csv", "asked"]);
+        let expected = [
+            "changed since the run: edited",
+            "not found: gone",
+            "over the size limit: very-large.csv",
+            &format!("outside the project: {}", other.display()),
+            "may contain credentials: .dagmar/salt, .env",
+        ];
+        assert_eq!(omissions.lines(), expected);
+    }
+}
