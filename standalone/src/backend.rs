@@ -12,11 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
-use dagmar_common::context::ReplacedSnapshot;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary, Submission};
+use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
@@ -27,7 +26,6 @@ use dagmar_runs::{
 };
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
-use dagmar_submission::in_place_snapshot;
 use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
@@ -292,24 +290,7 @@ impl RunBackend for StandaloneBackend {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
         }
-        let Submission { graph, context, .. } = &mut launch.submission;
-        // A submission that is made from a record without a snapshot runs in the working tree.
-        if context.snapshot().is_none() && context.snapshot_time.is_none() {
-            let (service, earlier) = (self.service(), std::mem::take(&mut context.code_identities));
-            in_place_snapshot::record(
-                &*service,
-                self.project.dir(),
-                graph,
-                context,
-                &self.notices,
-            )?;
-            context.code_identities.splice(..0, earlier);
-            if let Some(until) = context.first_submit_time.and(context.snapshot_time) {
-                context
-                    .replaced_snapshots
-                    .push(ReplacedSnapshot { until: Some(until), snapshot: None });
-            }
-        }
+        recorded_code::ensure_snapshot(self, &mut launch.submission)?;
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
         nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;

@@ -15,7 +15,7 @@ use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::{CodeIdentity, RunStatus};
+use dagmar_common::record::{CodeIdentity, RunStatus, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_storage::{code_snapshot, files};
@@ -62,7 +62,7 @@ impl RecordedCode {
             apply(live.dir(), &mut code.context)?;
             check_interrupted(directory, live.run(), &code.graph, &mut code.context);
             if matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running {
-                code.replace_snapshot(directory)?;
+                replace_snapshot(directory, &code.graph, &mut code.context)?;
             }
             let saved = save(live.dir(), &code.context);
             // The file now protects the snapshot from garbage collection.
@@ -70,18 +70,6 @@ impl RecordedCode {
             saved?;
         }
         Ok(Some(code))
-    }
-
-    fn replace_snapshot(&mut self, directory: &StandaloneBackend) -> Result<(), Error> {
-        let (context, until) = (&mut self.context, clock::wall());
-        let (snapshot, earlier) = (context.in_place_snapshot, context.code_identities.clone());
-        let (service, project) = (directory.service(), directory.project.dir());
-        in_place_snapshot::record(&*service, project, &self.graph, context, &directory.notices)?;
-        context.code_identities.splice(..0, earlier);
-        if context.in_place_snapshot != snapshot {
-            context.replaced_snapshots.push(ReplacedSnapshot { until: Some(until), snapshot });
-        }
-        Ok(())
     }
 
     /// Starts to look for changes of the working tree, if steps run in it.
@@ -109,6 +97,36 @@ impl RecordedCode {
         let _ = spawn_thread("code-watch", poll);
         Some(CodeWatch { checker, _stop: stop })
     }
+}
+
+/// Records the working tree for a submission that has not, such as one that is made from the record
+/// of a run without a snapshot.
+pub fn ensure_snapshot(
+    directory: &StandaloneBackend,
+    submission: &mut Submission,
+) -> Result<(), Error> {
+    let Submission { graph, context, .. } = submission;
+    if context.snapshot().is_some() || context.snapshot_time.is_some() {
+        return Ok(());
+    }
+    replace_snapshot(directory, graph, context)
+}
+
+/// Takes a new snapshot. The attempts so far keep the one that they had.
+fn replace_snapshot(
+    directory: &StandaloneBackend,
+    graph: &[u8],
+    context: &mut RunContext,
+) -> Result<(), Error> {
+    let (until, snapshot) = (clock::wall(), context.in_place_snapshot);
+    let earlier = context.code_identities.clone();
+    let (service, project) = (directory.service(), directory.project.dir());
+    in_place_snapshot::record(&*service, project, graph, context, &directory.notices)?;
+    if context.in_place_snapshot != snapshot && !earlier.is_empty() {
+        context.replaced_snapshots.push(ReplacedSnapshot { until: Some(until), snapshot });
+    }
+    context.code_identities.splice(..0, earlier);
+    Ok(())
 }
 
 /// Compares the working tree with the run's snapshot from time to time, until it is dropped.

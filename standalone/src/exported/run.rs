@@ -57,7 +57,6 @@ pub struct Invocation<'a> {
 pub struct ExportedRun {
     pub(super) project: Project,
     pub(super) store: ExportStore,
-    plan: ExportPlan,
     submission: Submission,
     graph: Graph,
     pub(super) secrets: SecretVariables,
@@ -99,19 +98,11 @@ impl ExportedRun {
             run,
             is_id_generated: false,
             tag: String::new(),
-            context: plan.context.clone(),
+            context: plan.context,
             graph: graph::encode(&graph).into(),
             parameters: invocation.parameters,
         };
-        Ok(ExportedRun {
-            project: project.clone(),
-            store,
-            plan,
-            submission,
-            graph,
-            secrets,
-            deadline,
-        })
+        Ok(ExportedRun { project: project.clone(), store, submission, graph, secrets, deadline })
     }
 
     pub fn is_past_deadline(&self) -> bool {
