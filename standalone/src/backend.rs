@@ -30,7 +30,7 @@ use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live_directory::{self, LiveRun, Owner, RunPresence};
-use crate::{Project, archiving, code_identities, detached, logs, nested_runs, sent_marker};
+use crate::{Project, archiving, detached, logs, nested_runs, recorded_code, sent_marker};
 
 /// Maximum retries of a call whose run has moved, for example from its owner to its archive.
 const MOVES_MAX: u32 = 3;
@@ -285,10 +285,11 @@ impl RunBackend for StandaloneBackend {
         page_in_memory(runs.collect(), query)
     }
 
-    fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
+    fn start(&self, mut launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
         }
+        recorded_code::ensure_snapshot(self, &mut launch.submission)?;
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
         nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;
@@ -337,13 +338,12 @@ impl RunBackend for StandaloneBackend {
         if !directory.is_dir() {
             return Ok(run_log);
         }
+        let context = &mut run_log.record.context;
+        recorded_code::apply(&directory, context)?;
         if self.locate(run) == Ok(Location::Interrupted) {
+            recorded_code::check_interrupted(self, run, &run_log.graph, context);
             let segments = directory.join(live_directory::LOGS);
             run_log.entries = logs::with_locations(run_log.entries, segments, Arc::default());
-        }
-        let commits = code_identities::read(&directory)?;
-        if !commits.is_empty() {
-            run_log.record.context.code_identities = commits;
         }
         Ok(run_log)
     }

@@ -20,7 +20,6 @@ use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_daemon::clock;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::log_segments::segment_path;
-use dagmar_submission::git::CodeLookup;
 
 use super::process::ExportedProcess;
 use super::records::{
@@ -58,7 +57,6 @@ pub struct Invocation<'a> {
 pub struct ExportedRun {
     pub(super) project: Project,
     pub(super) store: ExportStore,
-    plan: ExportPlan,
     submission: Submission,
     graph: Graph,
     pub(super) secrets: SecretVariables,
@@ -100,19 +98,11 @@ impl ExportedRun {
             run,
             is_id_generated: false,
             tag: String::new(),
-            context: plan.context.clone(),
+            context: plan.context,
             graph: graph::encode(&graph).into(),
             parameters: invocation.parameters,
         };
-        Ok(ExportedRun {
-            project: project.clone(),
-            store,
-            plan,
-            submission,
-            graph,
-            secrets,
-            deadline,
-        })
+        Ok(ExportedRun { project: project.clone(), store, submission, graph, secrets, deadline })
     }
 
     pub fn is_past_deadline(&self) -> bool {
@@ -376,8 +366,7 @@ impl ExportedRun {
         } else {
             records.download_listings(&self.store)
         };
-        let code = CodeLookup::known(self.plan.code.clone());
-        archiving::archive(&self.project, &process.live, run_log, code, None)
+        archiving::archive(&self.project, &process.live, run_log, None)
     }
 }
 
