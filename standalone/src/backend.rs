@@ -26,7 +26,6 @@ use dagmar_runs::{
 };
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
-use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
@@ -347,10 +346,6 @@ impl RunBackend for StandaloneBackend {
             run_log.record.context.code_identities = commits;
         }
         Ok(run_log)
-    }
-
-    fn python_packages(&self, identity: &str) -> Option<String> {
-        virtual_environment::installed_packages(identity)
     }
 
     fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {

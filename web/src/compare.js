@@ -9,6 +9,12 @@ const MAX_CHOICES = 50;
 // A step counts as slower only above this ratio.
 const SLOWDOWN_THRESHOLD = 1.3;
 const MAX_CHARS = 80;
+const MAX_CAUSES = 20;
+const CAUSE_HEADINGS = {
+  RELEVANCE_INPUT: "Caused by",
+  RELEVANCE_CANDIDATE: "Possible causes",
+  RELEVANCE_UNRELATED: "Other differences",
+};
 
 async function loadRun(runId, signal) {
   const { record, nodes } = await readRun(runId, signal);
@@ -53,8 +59,45 @@ export function Compare({ leftId, rightId, setError }) {
         ${choices.map((run) => html`<option value=${run.runId}>
           ${run.runId} (${formatDateTime(parseTime(run.submitTime))})</option>`)}
       </select></h1>
-    ${right ? html`<${Differences} left=${left} right=${right} />`
+    ${right ? html`<${Causes} leftId=${left.run.runId} rightId=${right.run.runId} />
+        <${Differences} left=${left} right=${right} />`
       : html`<p class="muted">This pipeline has no other runs.</p>`}`;
+}
+
+function Causes({ leftId, rightId }) {
+  const [diff, setDiff] = useState(null);
+  useEffect(() => {
+    const controller = new AbortController();
+    setDiff(null);
+    // The other run is the baseline, so that a change reads from old to new.
+    const request = { leftRunId: rightId, rightRunId: leftId, maxSteps: 1 };
+    call("RunService/DiffRuns", request, controller.signal)
+      .then(setDiff, (error) => controller.signal.aborted || setDiff({ error }));
+    return () => controller.abort();
+  }, [leftId, rightId]);
+  if (!diff) return html`<p class="muted">Looking for the first difference…</p>`;
+  if (diff.error) return html`<p class="muted">No causes: ${diff.error.message}</p>`;
+  const { causes = [], steps: [first] = [], untracedSteps = [] } = diff;
+  const group = ([relevance, heading]) => {
+    const all = causes.filter((cause) => cause.relevance === relevance);
+    return all.length > 0 && html`<h2>${heading}</h2>
+      <ul class="explanations">${all.slice(0, MAX_CAUSES).map((it) => html`<${Cause} ...${it} />`)}
+        ${all.length > MAX_CAUSES && html`<li>and ${all.length - MAX_CAUSES} more</li>`}</ul>`;
+  };
+  return html`
+    <p>${first ? html`From ${rightId} to ${leftId}, results first differ in <b>${first.path}</b>.`
+      : "The runs have the same results."}</p>
+    ${Object.entries(CAUSE_HEADINGS).map(group)}
+    ${untracedSteps.length > 0 && html`<p class="muted">${untracedSteps[0]} was not traced in both
+      runs. <code>dagmar run --trace</code> records what steps read.</p>`}`;
+}
+
+function Cause({ difference: { subject, left, right }, textDiff }) {
+  const value = (text = "none") => html`<code>${text.slice(0, MAX_CHARS)}</code>`;
+  const hasValues = left !== undefined || right !== undefined;
+  return html`<li>${subject}${" "}
+    ${textDiff ? html`<${ScrollBox}><pre>${textDiff}</pre><//>`
+      : hasValues && html`${value(left)} → ${value(right)}`}</li>`;
 }
 
 function Differences({ left, right }) {

@@ -281,16 +281,6 @@ pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf
     cache.unwrap_or_else(|| fallback.to_owned()).join("dagmar").join("python")
 }
 
-/// The list of packages with this identity, if such an environment is still on this machine.
-pub fn installed_packages(identity: &str) -> Option<String> {
-    let inherited: Vec<_> = std::env::vars_os().collect();
-    let entries = fs::read_dir(cache_dir(&inherited, Path::new(""))).ok()?;
-    let lists = entries.flatten().map(|entry| entry.path().join(PACKAGES_FILE));
-    let lists = lists.filter_map(|list| untrusted_files::read(&list, LIST_BYTES_MAX).ok());
-    let mut lists = lists.filter(|list| format!("sha256:{}", Digest::of(list)) == identity);
-    String::from_utf8(lists.next()?).ok()
-}
-
 /// Adds the text of a file of requirements, and of those that it includes.
 fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> io::Result<()> {
     *files += 1;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use dagmar_api::artifacts;
 use dagmar_common::data::{DataRef, display_path};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::Span;
@@ -20,7 +20,7 @@ use serde_json::{Value as Json, json};
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
-use crate::render::catalog as render;
+use crate::render::{catalog as render, lineage as render_lineage};
 use crate::session::{RunTarget, Session, print_json, print_line, print_lines, stdout};
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
@@ -66,10 +66,13 @@ pub enum CatalogAction {
         /// Path of the file
         path: PathBuf,
     },
-    /// Show the steps that produced and consumed an artifact, and its inputs
+    /// Trace a file back to its raw inputs and code, or forward to the results that used it
     Lineage {
         /// Local file or directory, RUN[/STEP]:PATH, or SHA-256 prefix
         file: PathBuf,
+        /// Show every result that used the file, directly or not
+        #[arg(long)]
+        forward: bool,
     },
     /// Print the paths of files in the local catalog, downloading them if necessary
     Path {
@@ -112,7 +115,9 @@ pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult
         }
         CatalogAction::Cat { run, path } => cat(session, select(session, run, Some(path))?),
         CatalogAction::GetValues { to } => get_values(session, to),
-        CatalogAction::Lineage { file } => print_lineage(session, file, arguments.output),
+        CatalogAction::Lineage { file, forward } => {
+            print_lineage(session, file, *forward, arguments.output)
+        }
         CatalogAction::Path { files } => paths(session, files, arguments.output),
         CatalogAction::Gc { older_than, dry_run } => {
             collect_garbage(session, *older_than, *dry_run, arguments.output)
@@ -134,12 +139,15 @@ fn select(
     Ok(artifacts::selector(&run, step.as_deref(), path.unwrap_or(Path::new(""))))
 }
 
-/// Looks up an argument of the form `RUN[/STEP]:PATH`; None if it has another form.
-fn find(session: &Session, argument: &Path) -> Result<Option<v1::Artifact>, Error> {
+/// Parses an argument of the form `RUN[/STEP]:PATH`; None if it has another form.
+fn parse_selector(
+    session: &Session,
+    argument: &Path,
+) -> Result<Option<v1::ArtifactSelector>, Error> {
     let mut parts = argument.as_os_str().as_bytes().splitn(2, |byte| *byte == b':');
     let (Some(run), Some(path)) = (parts.next(), parts.next()) else { return Ok(None) };
     let (run, path) = (String::from_utf8_lossy(run), Path::new(OsStr::from_bytes(path)));
-    session.service.artifact(select(session, &run, Some(path))?).map(Some)
+    select(session, &run, Some(path)).map(Some)
 }
 
 fn list(
@@ -213,37 +221,74 @@ fn get_values(session: &Session, to: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_lineage(session: &Session, file: &Path, output: OutputFormat) -> Result<(), Failure> {
-    let (runs, omitted) = lineage::collect(&*session.service, &sha256_of(session, file)?)?;
-    let first = runs.iter().find_map(|run| run.producers.first()?.artifact.as_ref());
-    let artifact = first.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("no run produced {}", display_path(file)))
-            .with_detail("lineage is recorded for artifacts, and for `file` and `dir` parameters")
-    })?;
-    if omitted > 0 {
-        session.notices().warn(format!("{} not shown", format_count(omitted, "more step")));
+fn print_lineage(
+    session: &Session,
+    file: &Path,
+    forward: bool,
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    let lineage = session.service.lineage(lineage_request(session, file, forward)?)?;
+    if lineage.truncated {
+        session
+            .notices()
+            .warn("the lineage is incomplete: the search reached its limit".to_owned());
+    } else if !lineage.next_page_token.is_empty() {
+        session
+            .notices()
+            .warn("the lineage is incomplete: older runs were not searched".to_owned());
+    }
+    let name = display_path(file);
+    if lineage.steps.is_empty()
+        && lineage.other_versions.is_empty()
+        && lineage.untraced_runs.is_empty()
+    {
+        let verb = if forward { "used" } else { "produced" };
+        let mut error = Error::new(Code::NotFound, format!("no run {verb} {name}")).with_detail(
+            "without `trace: true` or `cache: true`, only artifacts and parameters are recorded",
+        );
+        if !forward {
+            let command = format!("dagmar catalog lineage --forward {}", shell_quote(&name));
+            error = error.with_help(format!("{command}    shows the results that used it"));
+        }
+        return Err(error.into());
     }
     Ok(match output {
-        OutputFormat::Json => print_json(&render::lineage_json(artifact, &runs)),
-        OutputFormat::Table => print_lines(render::lineage_lines(artifact, &runs)),
+        OutputFormat::Json => print_json(&render_lineage::to_json(&lineage)),
+        OutputFormat::Table => print_lines(render_lineage::lines(&name, &lineage, forward)),
     }?)
 }
 
-/// Resolves a local path or `RUN[/STEP]:PATH`. Anything else is taken as a hash.
-fn sha256_of(session: &Session, argument: &Path) -> Result<String, Error> {
-    let path = session.project.root().join(argument);
+/// Resolves a local path, `RUN[/STEP]:PATH` or a hash.
+fn lineage_request(
+    session: &Session,
+    argument: &Path,
+    forward: bool,
+) -> Result<v1::GetLineageRequest, Error> {
+    let mut request = v1::GetLineageRequest { forward, ..Default::default() };
+    // Traces have paths without symbolic links.
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let root = resolve(session.project.root());
+    let (path, text) = (resolve(&root.join(argument)), display_path(argument));
+    let traced_path = display_path(path.strip_prefix(&root).unwrap_or(&path));
     if path.is_file() || path.is_dir() {
-        return Ok(lineage::hash_local(&path)?.to_string());
-    }
-    match find(session, argument)? {
-        Some(artifact) if artifact.sha256.is_empty() => {
+        (request.sha256_prefix, request.path) =
+            (lineage::hash_local(&path)?.to_string(), traced_path);
+    } else if let Some(selector) = parse_selector(session, argument)? {
+        request.run_id.clone_from(&selector.run_id);
+        let artifact = session.service.artifact(selector)?;
+        if artifact.sha256.is_empty() {
             let message = format!("`{}` was not stored as one directory", artifact.path);
-            Err(Error::new(Code::Usage, message)
-                .with_help("name a file in it, or the directory that a step has put"))
+            return Err(Error::new(Code::Usage, message)
+                .with_help("name a file in it, or the directory that a step has put"));
         }
-        Some(artifact) => Ok(artifact.sha256),
-        None => Ok(display_path(argument)),
+        (request.sha256_prefix, request.path) = (artifact.sha256, artifact.path);
+    } else if forward && !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        // The file has been deleted, and only its earlier versions can be found.
+        request.path = traced_path;
+    } else {
+        request.sha256_prefix = text;
     }
+    Ok(request)
 }
 
 /// Prints the paths of files in the local catalog, after downloading those that it lacks.
@@ -256,7 +301,8 @@ fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(
         _ => {}
     }
     let store = |file: &PathBuf| {
-        if let Some(artifact) = find(session, file)? {
+        if let Some(selector) = parse_selector(session, file)? {
+            let artifact = service.artifact(selector)?;
             return download::store_file(service, &artifacts::stored_content(&artifact)?, catalog);
         }
         let blob = digest(file).ok_or_else(|| {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use clap::Args;
 use dagmar_api::{ReproduceRequest, new_request_id};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::artifacts::NoListings;
 use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, Outputs};
 use dagmar_common::record::display;
 use dagmar_common::step_path::format_step_path;
@@ -16,7 +15,7 @@ use dagmar_submission::run_names;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::{self, FollowOptions, Verbosity};
-use crate::render::diff::{line, values};
+use crate::render::diff::values;
 use crate::render::text::escaped;
 use crate::session::{Session, stdout};
 
@@ -56,10 +55,11 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
     if steps.iter().all(|(_, with_state)| with_state.len() == 1) {
         session.hint("only step states are compared because no step has outputs or artifacts");
     }
-    for difference in compare::compare(&sides[0], &sides[1], &NoListings)?.environment {
-        if difference.name.starts_with(compare::IMAGE_PREFIX) {
-            session.hint(&format!("environment changed:{}", line(&diff::to_message(difference))));
-        }
+    let pairs = compare::pair_steps(&sides[0], &sides[1]).into_iter();
+    let mut images = pairs.map(|(path, pair)| (path, pair.map(|it| compare::image_of(it?))));
+    if let Some((path, images)) = images.find(|(_, [left, right])| left != right) {
+        let (step, images) = (format_step_path(path), values(images.each_ref()));
+        session.hint(&format!("environment changed:  image of {step}  {images}"));
     }
     print_comparison(&sides, steps, arguments.verbose)
 }

@@ -1,10 +1,8 @@
-//! Listings and lineage of artifacts. Columns have fixed widths, since a listing is streamed.
-
-use std::collections::BTreeSet;
+//! Listings of artifacts. Columns have fixed widths, since a listing is streamed.
 
 use dagmar_api::artifacts::path_from_wire;
 use dagmar_common::data::display_path;
-use dagmar_common::record::display::{format_bytes, format_count};
+use dagmar_common::record::display::format_bytes;
 use dagmar_proto::v1::{self, ArtifactKind};
 use serde_json::{Value as Json, json};
 
@@ -76,53 +74,4 @@ pub fn artifact_json(artifact: &v1::Artifact) -> Json {
         json["path_bytes"] = json!(artifact.raw_path);
     }
     json
-}
-
-pub fn lineage_lines(artifact: &v1::Artifact, runs: &[v1::RunLineage]) -> Vec<String> {
-    let mut lines = vec![format!("{}  {}", name_of(artifact), artifact.sha256)];
-    for v1::RunLineage { run_id, producers, .. } in runs {
-        lines.extend(producers.iter().map(|producer| match &producer.artifact {
-            Some(input) if producer.step.is_empty() => {
-                format!("  input of {run_id}  as {}", name_of(input))
-            }
-            _ => format!("  produced by {run_id}/{}{}", producer.step, inputs_of(producer)),
-        }));
-    }
-    for v1::RunLineage { run_id, consumers, .. } in runs {
-        lines.extend(consumers.iter().map(|step| format!("  used by {run_id}/{step}")));
-    }
-    lines.iter().map(|line| escaped(line)).collect()
-}
-
-/// `  from a.csv 7d48e0d6, images/ (20 files) 09df32fd`, or nothing.
-fn inputs_of(producer: &v1::ArtifactProducer) -> String {
-    let describe = |input: &v1::Artifact| match input.kind() {
-        ArtifactKind::Directory => {
-            let files = format_count(input.file_count, "file");
-            format!("{} ({files}) {:.8}", name_of(input), input.sha256)
-        }
-        _ => format!("{} {:.8}", input.path, input.sha256),
-    };
-    let mut inputs = Vec::from_iter(BTreeSet::from_iter(producer.inputs.iter().map(describe)));
-    if producer.omitted_input_count > 0 {
-        inputs.push(format!("and {} more", producer.omitted_input_count));
-    }
-    if inputs.is_empty() { String::new() } else { format!("  from {}", inputs.join(", ")) }
-}
-
-pub fn lineage_json(artifact: &v1::Artifact, runs: &[v1::RunLineage]) -> Json {
-    let producer_json = |producer: &v1::ArtifactProducer| {
-        let inputs: Vec<Json> = producer.inputs.iter().map(artifact_json).collect();
-        json!({
-            "step": (!producer.step.is_empty()).then_some(&producer.step),
-            "path": producer.artifact.as_ref().map(|artifact| &artifact.path),
-            "inputs": inputs,
-            "omitted_inputs": producer.omitted_input_count,
-        })
-    };
-    let run_json = |run: &v1::RunLineage| {
-        let producers: Vec<Json> = run.producers.iter().map(producer_json).collect();
-        json!({ "run_id": run.run_id, "producers": producers, "consumers": run.consumers })
-    };
-    json!({ "artifact": artifact_json(artifact), "runs": Vec::from_iter(runs.iter().map(run_json)) })
 }

@@ -1,10 +1,117 @@
 //! Differences between two runs, one per line.
 
-use dagmar_proto::v1::Difference;
+use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance};
+use serde_json::{Value as Json, json};
 
 use super::text::{escaped, truncate};
 
 const VALUE_WIDTH_MAX: usize = 60;
+/// Causes that are printed under each heading; the others are counted.
+const CAUSES_MAX: usize = 20;
+const DIFF_LINES_MAX: usize = 40;
+
+/// `runs` names both runs.
+pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
+    let first = diff.steps.first().map(|step| step.path.as_str());
+    let mut lines = vec![match first {
+        None => format!("{runs} have the same results"),
+        Some(first) => format!("{runs} first differ in {}", escaped(first)),
+    }];
+    if first.is_some() && diff.causes.iter().all(|it| it.relevance() == Relevance::Unrelated) {
+        lines.extend([String::new(), "no recorded input differs".to_owned()]);
+    }
+    add_causes(&mut lines, "caused by", diff, Relevance::Input);
+    add_causes(&mut lines, "possible causes", diff, Relevance::Candidate);
+    for step in &diff.steps {
+        lines.extend([String::new(), escaped(&step.path)]);
+        lines.extend(step.differences.iter().map(line));
+    }
+    if diff.omitted_step_count > 0 {
+        lines.extend([String::new(), format!("and {} more steps", diff.omitted_step_count)]);
+    }
+    let heading = if first.is_some() { "other differences" } else { "inputs that differ" };
+    add_causes(&mut lines, heading, diff, Relevance::Unrelated);
+    if diff.omitted_cause_count > 0 {
+        lines.extend([String::new(), format!("and {} more inputs", diff.omitted_cause_count)]);
+    }
+    lines
+}
+
+fn add_causes(
+    lines: &mut Vec<String>,
+    heading: &str,
+    diff: &DiffRunsResponse,
+    relevance: Relevance,
+) {
+    let mut causes = diff.causes.iter().filter(|cause| cause.relevance() == relevance).peekable();
+    if causes.peek().is_some() {
+        lines.extend([String::new(), heading.to_owned()]);
+    }
+    for cause in causes.by_ref().take(CAUSES_MAX) {
+        let is_elsewhere = diff.steps.first().is_some_and(|first| first.path != cause.step)
+            && relevance == Relevance::Input
+            && cause.kind() != CauseKind::Definition;
+        let place =
+            if is_elsewhere { format!("  (in {})", escaped(&cause.step)) } else { String::new() };
+        lines.push(cause_line(cause) + &place);
+        let mut text = cause.text_diff.lines();
+        lines.extend(text.by_ref().take(DIFF_LINES_MAX).map(|it| format!("    {}", escaped(it))));
+        if let more @ 1.. = text.count() {
+            lines.push(format!("    and {more} more lines"));
+        }
+    }
+    if let more @ 1.. = causes.count() {
+        lines.push(format!("  and {more} more"));
+    }
+}
+
+fn cause_line(cause: &Cause) -> String {
+    let difference = cause.difference.clone().unwrap_or_default();
+    let subject = escaped(&difference.subject);
+    let change = match (&difference.left, &difference.right) {
+        _ if matches!(
+            cause.kind(),
+            CauseKind::Network | CauseKind::NotComparable | CauseKind::NotDeterministic
+        ) =>
+        {
+            return format!("  {subject}");
+        }
+        (None, None) => "changed",
+        _ if cause.text_diff.is_empty() => return line(&difference),
+        (None, _) => "added",
+        (_, None) => "removed",
+        _ => "changed",
+    };
+    format!("  {subject}  {change}")
+}
+
+pub fn to_json(diff: &DiffRunsResponse) -> Json {
+    let difference =
+        |it: &Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
+    let cause = |cause: &Cause| {
+        let label = |name: &str, prefix| json!(name.trim_start_matches(prefix).to_lowercase());
+        let text = |text: &str| if text.is_empty() { Json::Null } else { json!(text) };
+        let mut json = difference(&cause.difference.clone().unwrap_or_default());
+        json["kind"] = label(cause.kind().as_str_name(), "CAUSE_KIND_");
+        json["relevance"] = label(cause.relevance().as_str_name(), "RELEVANCE_");
+        json["name"] = json!(cause.name);
+        json["step"] = text(&cause.step);
+        json["text_diff"] = text(&cause.text_diff);
+        json
+    };
+    let steps = diff.steps.iter().map(|step| {
+        let differences = Json::from_iter(step.differences.iter().map(difference));
+        json!({ "path": step.path, "differences": differences })
+    });
+    json!({
+        "causes": Json::from_iter(diff.causes.iter().map(cause)),
+        "steps": Json::from_iter(steps),
+        "omitted_steps": diff.omitted_step_count,
+        "omitted_causes": diff.omitted_cause_count,
+        "untraced_steps": diff.untraced_steps,
+        "uncompared_steps": diff.uncompared_step_count,
+    })
+}
 
 /// `  parameter region  "eu" → "us"`
 pub fn line(difference: &Difference) -> String {

@@ -9,6 +9,7 @@ pub mod events;
 pub mod failed_items;
 pub mod failure_report;
 pub mod html_report;
+pub mod lineage;
 mod map_items;
 pub mod metrics;
 pub mod plan;

@@ -104,7 +104,7 @@ pub trait RunService: RunAccess {
     /// `spool_dir`, which leave nothing behind.
     fn open_blobs(&self, blobs: &[Digest], spool_dir: &Path) -> Result<Vec<File>, Error>;
 
-    /// Returns one page of the steps that produced or consumed an artifact.
+    /// Follows a file back to its raw inputs, or forward to the results that used it.
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error>;
 
     /// Copies those of the blobs into a store that it does not have yet.

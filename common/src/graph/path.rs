@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use super::{Graph, NodeKind, StepDescription, Task};
+use super::{Composite, Graph, NodeKind, StepDescription, Task};
 use crate::ids::{NodeNo, SectionNo};
 
 impl Graph {
@@ -166,6 +166,40 @@ impl Graph {
         inner.strip_prefix(path)?.strip_prefix('.')?;
         let (depth, components) = (self.resolve_path(path)?.len(), self.resolve_path(inner)?);
         Some(components[depth - 1].frame)
+    }
+
+    /// The task of the step at a dot path.
+    pub fn task_at(&self, path: &str) -> Option<&Task> {
+        let last = self.resolve_path(path)?.pop()?;
+        match self.section(last.section).kind(last.node) {
+            NodeKind::Task(task) => Some(self.task(task)),
+            _ => None,
+        }
+    }
+
+    /// The composites that contain the step at a dot path, outermost first.
+    pub fn composites_around(&self, path: &str) -> Vec<&Composite> {
+        let mut components = self.resolve_path(path).unwrap_or_default();
+        components.pop();
+        let composite = |it: PathComponent| match self.section(it.section).kind(it.node) {
+            NodeKind::Composite(composite) => Some(self.composite(composite)),
+            _ => None,
+        };
+        components.into_iter().filter_map(composite).collect()
+    }
+
+    /// A key that sorts a step after those that precede it, and a composite after its steps.
+    pub fn causal_position(&self, path: &str) -> Vec<u64> {
+        // A generated step may resolve only as far as its composite.
+        let mut ends = [path.len()].into_iter().chain(path.rmatch_indices('.').map(|(end, _)| end));
+        let resolved = ends.find_map(|end| Some((end, self.resolve_path(&path[..end])?)));
+        let Some((end, components)) = resolved else { return Vec::new() };
+        let numbers =
+            components.iter().flat_map(|it| [self.section(it.section).rank(it.node), it.frame]);
+        let mut position: Vec<u64> = numbers.map(u64::from).collect();
+        position.pop();
+        position.push(u64::MAX - u64::from(end < path.len()));
+        position
     }
 
     /// Whether there is a map at `path`.

@@ -1,27 +1,25 @@
-//! Comparison of two runs: where their results first differ, and which inputs differ.
+//! Comparison of the records of two runs: the results of their steps, and their pipelines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::artifacts::{self, ArtifactLister, PathDifference, artifacts_in};
-use super::pipeline_description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
-use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, display};
+use super::pipeline_description::{
+    self, KIND_KEY, OBSERVATION_KEYS, ORDER_KEY, POLICY_KEYS, StepAttributes,
+};
+use super::{CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display};
 use crate::artifact::{Artifact, PathPattern};
 use crate::code_identity;
 use crate::data::{self, DataRef, display_path};
 use crate::error::Error;
-use crate::graph::{Graph, NodeKind};
+use crate::graph::Graph;
 use crate::output::OutputKind;
 use crate::step_path::format_step_path;
 use crate::value::Value;
 
 /// The prefix of [`Difference::name`] for a parameter.
 pub const PARAMETER_PREFIX: &str = "parameter ";
-/// The same for the Python environment of a step.
-pub const PACKAGES_PREFIX: &str = "packages of ";
-/// The same for the image of a step.
-pub const IMAGE_PREFIX: &str = "image of ";
-/// The same for an artifact.
+/// The prefix of [`Difference::name`] for an artifact.
 const FILE_PREFIX: &str = "file ";
 
 /// How many differing files of a step's directories are named. The others are counted.
@@ -44,16 +42,14 @@ pub struct Difference {
     pub values: [Option<String>; 2],
 }
 
-/// All differences in causal order: inputs before results.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RunComparison {
-    /// The parameters and the keys of the pipeline, starting with those of the first differing
-    /// step.
-    pub inputs: Vec<Difference>,
-    /// Commits, packages, images and workers.
-    pub environment: Vec<Difference>,
-    /// Steps whose results differ, earliest first.
-    pub steps: Vec<(Arc<str>, Vec<Difference>)>,
+/// A key of a step's definition that differs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DefinitionChange {
+    /// The [`wildcard_path`] of the step; empty for the pipeline itself.
+    pub step: String,
+    /// Such as `command`. None if only one pipeline has the step.
+    pub key: Option<String>,
+    pub values: [Option<String>; 2],
 }
 
 /// An output of a step that ran again with the same inputs.
@@ -82,70 +78,64 @@ impl ComparedRun {
     }
 }
 
-pub fn compare(
-    left: &ComparedRun,
-    right: &ComparedRun,
-    lister: &dyn ArtifactLister,
-) -> Result<RunComparison, Error> {
-    let (pairs, mut steps) = (pair_steps(left, right), Vec::new());
-    for (path, pair) in &pairs {
-        let varies = || [left, right].map(|side| varying_outputs(&side.graph, path)).concat();
-        let outputs = compare_step(*pair, &varies, lister)?.into_iter();
-        let differences = outputs.filter_map(|(name, output)| match output {
-            OutputComparison::Different(values) => Some(Difference { name, values }),
-            OutputComparison::Same | OutputComparison::Varies => None,
-        });
-        let differences: Vec<Difference> = differences.collect();
-        if !differences.is_empty() {
-            steps.push(((*path).clone(), differences));
+impl DefinitionChange {
+    /// `command of load`
+    pub fn subject(&self) -> String {
+        let step = format_step_path(&self.step);
+        match &self.key {
+            None => format!("step {step}"),
+            Some(key) if step.is_empty() => key.clone(),
+            Some(key) => format!("{key} of {step}"),
         }
     }
-    let first = steps.first().map(|(path, _)| &**path);
 
-    let mut inputs = Vec::new();
-    let parameters =
-        |side: &ComparedRun| value_attributes(&side.record.initial_parameters, PARAMETER_PREFIX);
-    diff_attributes([parameters(left), parameters(right)], &mut inputs);
-    compare_pipelines([&left.graph, &right.graph], first.unwrap_or_default(), &mut inputs);
-    let mut environment = Vec::new();
-    diff_attributes([code_attributes(left), code_attributes(right)], &mut environment);
-    compare_environments(&pairs, first, &mut environment);
-    Ok(RunComparison { inputs, environment, steps })
+    /// Whether this is the order in which the outputs of steps hide each other.
+    pub fn is_order(&self) -> bool {
+        self.key.as_deref() == Some(ORDER_KEY)
+    }
+
+    /// Whether the key only says how a step is scheduled, and when it is stopped or repeated.
+    pub fn is_policy(&self) -> bool {
+        self.key.as_deref().is_some_and(|key| POLICY_KEYS.contains(&key))
+    }
 }
 
-/// Adds the keys whose texts differ, those of the step `first` before others.
-fn compare_pipelines(graphs: [&Graph; 2], first: &str, differences: &mut Vec<Difference>) {
-    let [left, right] = graphs.map(pipeline_description::describe);
-    let first = wildcard_path(first);
-    let mut paths: Vec<&String> = left.keys().chain(right.keys()).collect();
-    // The order of all steps changes also with what one of them needs.
-    paths.sort_by_key(|path| (**path != first, path.is_empty(), *path));
-    paths.dedup();
-    for path in paths {
-        let display_path = format_step_path(path);
-        let qualify = |key: &str| {
-            if display_path.is_empty() {
-                key.to_owned()
-            } else {
-                format!("{key} of {display_path}")
-            }
-        };
-        let [Some(old), Some(new)] = [left.get(path), right.get(path)] else {
+/// The results of a step that differ, apart from those that are declared to vary.
+pub fn result_differences(
+    sides: [&ComparedRun; 2],
+    (path, pair): StepPair<'_>,
+    lister: &dyn ArtifactLister,
+) -> Result<Vec<Difference>, Error> {
+    let varies = || sides.map(|side| varying_outputs(&side.graph, path)).concat();
+    let outputs = compare_step(pair, &varies, lister)?.into_iter();
+    let differences = outputs.filter_map(|(name, output)| match output {
+        OutputComparison::Different(values) => Some(Difference { name, values }),
+        OutputComparison::Same | OutputComparison::Varies => None,
+    });
+    Ok(differences.collect())
+}
+
+/// The keys whose texts differ, sorted by step.
+pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
+    let ([left, right], mut changes) = (graphs.map(pipeline_description::describe), Vec::new());
+    for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
+        let [Some(old), Some(new)] = [left.get(step), right.get(step)] else {
             let text =
                 |parts: &StepAttributes| parts.get("command").or(parts.get(KIND_KEY)).cloned();
-            let values = [&left, &right].map(|steps| steps.get(path).and_then(text));
-            differences.push(Difference { name: format!("step {display_path}"), values });
+            let values = [&left, &right].map(|steps| steps.get(step).and_then(text));
+            changes.push(DefinitionChange { step: step.clone(), key: None, values });
             continue;
         };
-        let mut step_differences = Vec::new();
-        diff_attributes([old.clone(), new.clone()], &mut step_differences);
-        step_differences.retain(|change| change.name != ORDER_KEY || is_reordered(&change.values));
-        differences.extend(
-            step_differences
-                .into_iter()
-                .map(|difference| Difference { name: qualify(&difference.name), ..difference }),
-        );
+        let keys = BTreeSet::from_iter(old.keys().chain(new.keys()));
+        for key in keys.into_iter().filter(|key| !OBSERVATION_KEYS.contains(&key.as_str())) {
+            let values = [old, new].map(|side| side.get(key).cloned());
+            if values[0] != values[1] && (key != ORDER_KEY || is_reordered(&values)) {
+                let (step, key) = (step.clone(), Some(key.clone()));
+                changes.push(DefinitionChange { step, key, values });
+            }
+        }
     }
+    changes
 }
 
 /// Whether the same steps are in a different order. New steps are reported separately.
@@ -168,57 +158,16 @@ pub fn wildcard_path(path: &str) -> String {
     parts.collect::<Vec<_>>().join(".")
 }
 
-/// Adds differences in packages and images up to the first differing step, and in that step's
-/// worker.
-fn compare_environments(
-    pairs: &[StepPair<'_>],
-    first: Option<&str>,
-    differences: &mut Vec<Difference>,
-) {
-    let mut seen = BTreeSet::new();
-    for (path, pair) in pairs {
-        let [Some(left), Some(right)] = pair else { continue };
-        let mut step_differences = Vec::new();
-        diff_attributes(
-            [identity_attributes(left), identity_attributes(right)],
-            &mut step_differences,
-        );
-        step_differences.retain(|change| seen.insert(change.values.clone()));
-        let qualify = |item: Difference| Difference {
-            name: format!("{} of {}", item.name, format_step_path(path)),
-            ..item
-        };
-        differences.extend(step_differences.into_iter().map(qualify));
-        if first == Some(&***path) {
-            let worker =
-                |node: &NodeRecord| node.attempts.last().map(|item| item.worker.to_string());
-            let values = [worker(left), worker(right)];
-            if values[0] != values[1] {
-                let name = format!("worker of {}", format_step_path(path));
-                differences.push(Difference { name, values });
-            }
-            return;
-        }
-    }
-}
-
-/// The code identities that a worker determined for a step, such as the digest of its image.
-fn identity_attributes(node: &NodeRecord) -> Attributes {
-    let attribute = |(name, value): &(Arc<str>, Value)| {
-        let kind = match OutputKind::CodeIdentity.name_in(name)? {
-            code_identity::IMAGE => "image",
-            code_identity::PACKAGES => "packages",
-            unknown => unknown,
-        };
-        Some((kind.to_owned(), value.unquoted()))
-    };
-    node.outputs.iter().filter_map(attribute).collect()
+/// The digest of the container image in which a step ran.
+pub fn image_of(step: &NodeRecord) -> Option<String> {
+    let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
+    step.outputs.iter().find(|(name, _)| *name == key).map(|(_, value)| value.unquoted())
 }
 
 /// The outputs of one step by name.
 pub type Outputs = Vec<(String, OutputComparison)>;
 
-/// All outputs of all steps, in the order in which the steps ran.
+/// All outputs of all steps, in causal order.
 pub fn compare_outputs(
     left: &ComparedRun,
     right: &ComparedRun,
@@ -308,48 +257,43 @@ fn matches_any(outputs: &[PathPattern], name: &str) -> bool {
 }
 
 /// The outputs of a step that its pipeline declares to vary.
-fn varying_outputs(graph: &Graph, path: &str) -> Vec<PathPattern> {
-    let component = graph.resolve_path(path).and_then(|components| components.last().copied());
-    let kind = component.map(|component| graph.section(component.section).kind(component.node));
-    let Some(NodeKind::Task(task)) = kind else { return Vec::new() };
-    graph.task(task).varies.iter().filter_map(|text| PathPattern::new(text).ok()).collect()
+pub fn varying_outputs(graph: &Graph, path: &str) -> Vec<PathPattern> {
+    let texts = graph.task_at(path).into_iter().flat_map(|task| &task.varies);
+    texts.filter_map(|text| PathPattern::new(text).ok()).collect()
 }
 
 /// A step by its path, in both runs.
-type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
+pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
 
-/// The steps of two runs, in the order in which they ran.
-fn pair_steps<'s>(left: &'s ComparedRun, right: &'s ComparedRun) -> Vec<StepPair<'s>> {
+/// The steps of two runs in causal order: each after those that can have affected it.
+pub fn pair_steps<'s>(left: &'s ComparedRun, right: &'s ComparedRun) -> Vec<StepPair<'s>> {
     let paths: BTreeSet<&Arc<str>> = left.steps.keys().chain(right.steps.keys()).collect();
     let pairs =
         paths.into_iter().map(|path| (path, [left, right].map(|side| side.steps.get(path))));
     let mut pairs: Vec<_> = pairs.collect();
-    pairs.sort_by_key(|(_, pair)| {
-        // Steps end before their dependents start.
-        let grant_index = |node: &&NodeRecord| node.attempts.first().map(|first| first.grant_index);
-        pair.iter().flatten().find_map(|node| grant_index(node).or(node.end_index))
+    pairs.sort_by_cached_key(|(path, pair)| {
+        // The failure of any other step can cancel a step.
+        let is_cancelled = pair.iter().flatten().any(|node| node.status == NodeStatus::Cancelled);
+        // A removed step can share its position with its successor, and then comes first.
+        let graph = if pair[1].is_some() { &right.graph } else { &left.graph };
+        let ended = pair.iter().flatten().find_map(|node| node.end_index);
+        (is_cancelled, graph.causal_position(path), pair[1].is_some(), ended)
     });
     pairs
 }
 
 type Attributes = BTreeMap<String, String>;
 
-/// Adds all names whose texts differ.
-fn diff_attributes([left, right]: [Attributes; 2], differences: &mut Vec<Difference>) {
-    let names = left.keys().chain(right.keys().filter(|name| !left.contains_key(*name)));
-    for name in names {
-        let values = [&left, &right].map(|side| side.get(name).cloned());
-        if values[0] != values[1] {
-            differences.push(Difference { name: name.clone(), values });
-        }
-    }
+/// A value as JSON, in which data is described by its content.
+pub fn describe_value(value: &Value) -> String {
+    let described = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
+    described.raw_json().to_owned()
 }
 
 fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
     let mut attributes = Attributes::new();
     for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
-        let text = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
-        attributes.insert(format!("{prefix}{name}"), text.raw_json().to_owned());
+        attributes.insert(format!("{prefix}{name}"), describe_value(value));
     }
     for artifact in artifacts_in(values) {
         let mut text = format!("{:.12}", artifact.hash());
@@ -389,17 +333,6 @@ fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
     attributes
 }
 
-fn code_attributes(side: &ComparedRun) -> Attributes {
-    let mut attributes = Attributes::new();
-    if let Some(code) = side.code.last() {
-        attributes.insert(code.kind.clone(), code.identifier.clone());
-        if !code.message.is_empty() {
-            attributes.insert("uncommitted files".to_owned(), code.message.clone());
-        }
-    }
-    attributes
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -407,17 +340,19 @@ mod tests {
     use crate::data::TreeRef;
     use crate::graph::Section;
     use crate::ids::{Digest, LogIndex};
-    use crate::record::{AttemptRecord, NodeStatus, fixture};
+    use crate::record::fixture;
 
-    fn compare(left: &ComparedRun, right: &ComparedRun) -> RunComparison {
-        super::compare(left, right, &artifacts::NoListings).unwrap()
+    fn differences(left: &ComparedRun, right: &ComparedRun) -> Vec<String> {
+        let describe = |pair: StepPair<'_>| {
+            let found = result_differences([left, right], pair, &artifacts::NoListings).unwrap();
+            Vec::from_iter(found.iter().map(|it| format!("{}: {}", pair.0, it.name)))
+        };
+        pair_steps(left, right).into_iter().flat_map(describe).collect()
     }
 
-    fn compared_run(region: &str, steps: &[(&str, u64, &str)]) -> ComparedRun {
-        let mut record = fixture::record();
-        record.initial_parameters = vec![("region".into(), Value::text(region))];
+    fn compared_run(steps: &[(&str, u64, &str)]) -> ComparedRun {
         let graph = Graph { sections: vec![Section::default()], ..Graph::default() };
-        let mut side = ComparedRun::new(record, graph, Vec::new());
+        let mut side = ComparedRun::new(fixture::record(), graph, Vec::new());
         for (path, ended, output) in steps {
             let mut node =
                 NodeRecord { status: NodeStatus::Succeeded, ..fixture::plain_node(path) };
@@ -433,44 +368,32 @@ mod tests {
         let side = |root: u8, hash: u8| {
             let (root, hash) = (Digest([root; 32]), Digest([hash; 32]));
             let tree = TreeRef { root, hash, files: 2, size: 3 };
-            let mut side = compared_run("eu", &[("load", 1, "")]);
+            let mut side = compared_run(&[("load", 1, "")]);
             let output = ArtifactTree { base: "out".into(), tree, is_stored: true }.to_output(hash);
-            side.steps.get_mut("load").unwrap().outputs = vec![(output.key, output.value)];
             let data = DataRef::Dir { name: "raw".into(), tree }.to_value();
-            side.record.initial_parameters = vec![("data".into(), data)];
+            side.steps.get_mut("load").unwrap().outputs =
+                vec![("data".into(), data), (output.key, output.value)];
             side
         };
-        assert_eq!(compare(&side(1, 7), &side(2, 7)), RunComparison::default());
-        let comparison = compare(&side(1, 7), &side(2, 8));
-        assert_eq!(comparison.inputs[0].name, "parameter data");
-        assert_eq!(comparison.steps[0].1[0].name, "file out/");
-        let content = |root, hash| data::identity(&side(root, hash).record.initial_parameters[0].1);
-        assert!(content(1, 7) == content(2, 7) && content(1, 7) != content(1, 8));
+        assert!(differences(&side(1, 7), &side(2, 7)).is_empty());
+        assert_eq!(differences(&side(1, 7), &side(2, 8)), ["load: file out/", "load: output data"]);
     }
 
     #[test]
-    fn the_first_differing_step_is_listed_first() {
-        let mut left = compared_run("eu", &[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
-        let right = compared_run("us", &[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
-        let comparison = compare(&left, &right);
-        let names: Vec<&str> = comparison.inputs.iter().map(|change| &*change.name).collect();
-        assert_eq!(names, ["parameter region"]);
-        let steps: Vec<&str> = comparison.steps.iter().map(|(path, _)| &**path).collect();
-        assert_eq!(steps, ["load", "a"]);
-        let values = [Some("\"120\"".to_owned()), Some("\"118\"".to_owned())];
-        assert_eq!(comparison.steps[0].1, [Difference { name: "output rows".to_owned(), values }]);
-        assert_eq!(compare(&left, &left), RunComparison::default());
+    fn a_cancelled_step_is_not_the_first_difference() {
+        let left = compared_run(&[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
+        let mut right = compared_run(&[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
+        right.steps.get_mut("z").unwrap().status = NodeStatus::Cancelled;
+        assert_eq!(differences(&left, &right), ["load: output rows", "a: output rows", "z: state"]);
+    }
 
-        let mut on_other_worker = right.clone();
-        on_other_worker.record = left.record.clone();
-        for (side, worker) in [(&mut on_other_worker, "w2"), (&mut left, "w1")] {
-            let step = side.steps.get_mut("load").unwrap();
-            step.attempts =
-                vec![AttemptRecord { worker: worker.into(), ..fixture::attempt(1, None) }];
-        }
-        let comparison = compare(&left, &on_other_worker);
-        let values = [Some("w1".to_owned()), Some("w2".to_owned())];
-        let worker = Difference { name: "worker of load".to_owned(), values };
-        assert_eq!((comparison.inputs, comparison.environment), (vec![], vec![worker]));
+    #[test]
+    fn traces_cache_statuses_and_code_identities_are_not_results() {
+        let left = compared_run(&[("load", 1, "")]);
+        let mut right = left.clone();
+        let kinds = [OutputKind::Trace, OutputKind::CacheStatus, OutputKind::CodeIdentity];
+        let outputs = &mut right.steps.get_mut("load").unwrap().outputs;
+        outputs.extend(kinds.map(|kind| (kind.key(""), Value::text("x"))));
+        assert!(differences(&left, &right).is_empty());
     }
 }

@@ -14,6 +14,10 @@ use crate::time::Span;
 pub const ORDER_KEY: &str = "order of steps";
 /// The key that every step has.
 pub const KIND_KEY: &str = "step";
+/// The keys that can change whether a step succeeds, but not what it computes.
+pub const POLICY_KEYS: [&str; 5] = ["retry", "timeout", "resources", "idempotent", "fail_fast"];
+/// The keys that only say how a step is observed.
+pub const OBSERVATION_KEYS: [&str; 2] = ["cache", "trace"];
 
 /// Texts by key, such as `command` or `variable STAGE`.
 pub type StepAttributes = BTreeMap<String, String>;

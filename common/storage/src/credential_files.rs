@@ -28,11 +28,15 @@ const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 /// Whether the path `relative`, inside the project at `root`, is a credential file by its name, by
 /// its directory or by its content.
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
+    has_credential_name(relative) || has_key_or_token(&root.join(relative))
+}
+
+/// Whether a path is that of a credential file by its name or by its directory.
+pub fn has_credential_name(path: &Path) -> bool {
     static SETS: LazyLock<[GlobSet; 2]> =
         LazyLock::new(|| [&CREDENTIALS[..], &PUBLIC].map(glob_set));
     let [credentials, public] = &*SETS;
-    let has_name = relative.ancestors().any(|path| credentials.is_match(path));
-    has_name && !public.is_match(relative) || has_key_or_token(&root.join(relative))
+    path.ancestors().any(|path| credentials.is_match(path)) && !public.is_match(path)
 }
 
 fn glob_set(patterns: &[&str]) -> GlobSet {
@@ -45,13 +49,16 @@ fn glob_set(patterns: &[&str]) -> GlobSet {
     GlobSet::new(globs).expect("the patterns are valid")
 }
 
-/// Whether a file contains a PEM private key, possibly inside JSON, or is a Dagmar token.
 fn has_key_or_token(path: &Path) -> bool {
     let is_small = |found: fs::Metadata| found.is_file() && found.len() <= SEARCHED_BYTES_MAX;
     if !fs::symlink_metadata(path).is_ok_and(is_small) {
         return false;
     }
-    let Ok(text) = fs::read_to_string(path) else { return false };
+    fs::read_to_string(path).is_ok_and(|text| is_credential_text(&text))
+}
+
+/// Whether a text contains a PEM private key, possibly inside JSON, or is a Dagmar token.
+pub fn is_credential_text(text: &str) -> bool {
     // Code that only mentions the header has no line break after it.
     let mut after_headers = text.split("PRIVATE KEY-----").skip(1);
     after_headers.any(|rest| ["\n", "\r\n", "\\n"].iter().any(|end| rest.starts_with(end)))

@@ -60,11 +60,6 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         Ok(run_log)
     }
 
-    /// The package list of the Python environment with this identity, if it is on this machine.
-    fn python_packages(&self, _identity: &str) -> Option<String> {
-        None
-    }
-
     /// See [`RunAccess::for_stream`].
     fn for_stream(&self, _closed: Receiver<()>) -> Option<Self> {
         None

@@ -23,6 +23,7 @@ mod lifecycle;
 pub mod logs;
 mod metrics;
 pub mod paging;
+mod recorded_inputs;
 pub mod remove;
 mod reproduce;
 mod resolve;

@@ -1,4 +1,4 @@
-//! Bundles with `dagmar export` and `dagmar import`, and artifact lineage with `dagmar catalog`.
+//! Bundles with `dagmar export` and `dagmar import`.
 
 use std::fs::File;
 
@@ -40,32 +40,6 @@ fn an_imported_run_can_be_continued() {
     assert!(refused.err.contains("a different run named r already exists"), "{refused:?}");
     assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("is not a valid run bundle"));
     assert_eq!((project.live_runs(), other.live_runs()), (Vec::new(), Vec::new()));
-}
-
-#[test]
-fn lineage_lists_the_producer_and_consumers_of_a_file() {
-    let project = TestProject::with(
-        "
-steps:
-  load: {command: 'echo raw > raw.csv', catalog: {put: [raw.csv]}}
-  clean:
-    needs: [load]
-    command: 'sort raw.csv > clean.csv; echo >> clean.csv'
-    catalog: {get: [raw.csv], put: [clean.csv]}
-  fit: {needs: [clean], command: 'cat clean.csv', catalog: {get: [clean.csv]}}
-",
-    );
-    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let stdout = project.dagmar(&["catalog", "lineage", "clean.csv"]).out;
-    let (head, lines) = stdout.split_once('\n').expect("several lines");
-    let hash = head.strip_prefix("clean.csv  ").expect("the name and the hash");
-    let (producer, consumer) = lines.split_once('\n').expect("two more lines");
-    assert!(producer.starts_with("  produced by r/clean  from raw.csv "), "{stdout}");
-    assert_eq!(consumer, "  used by r/fit\n");
-    for name in ["r:clean.csv", &hash[..8]] {
-        assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, stdout, "{name}");
-    }
-    assert_eq!(project.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
 }
 
 #[test]

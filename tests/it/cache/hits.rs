@@ -247,8 +247,6 @@ steps:
     assert_eq!(plan, format!("f  {named}\ng  {named}\n"));
     assert_eq!(run("one", "r3"), (2.into(), 2.into()));
     assert!(why("r3/f").ends_with("since r1/f\n  package tiny of python3\n"), "{}", why("r3/f"));
-    let stdout = project.dagmar(&["diff", "r2", "r3"]).out;
-    assert!(stdout.contains("\n  package tiny of python3  old value → new value\n"), "{stdout}");
 
     install("two", 3);
     let other =
@@ -256,11 +254,6 @@ steps:
     project.write("two/bin/python3", &other);
     assert_eq!(run("two", "r4").0, 3);
     assert!(why("r4/f").ends_with("since r3/f\n  version of python3\n"), "{}", why("r4/f"));
-    let stdout = project.dagmar(&["diff", "r3", "r4"]).out;
-    assert!(
-        stdout.contains("\ndifferences before the first step\n  version of python3  "),
-        "{stdout}"
-    );
 }
 
 #[test]

@@ -110,16 +110,19 @@ fn a_download_restores_a_directory_and_keeps_local_changes() {
 fn lineage_looks_into_directories() {
     on_each_backend(PIPELINE, |target| {
         run(target);
-        let lineage = |argument: &str| {
-            let output = catalog(target, &["lineage", argument]);
-            output.lines().skip(1).map(|line| line.trim().to_owned()).collect::<Vec<_>>()
+        let steps = |arguments: &[&str]| {
+            let output = catalog(target, &[&["lineage"], arguments].concat());
+            let headings = output.lines().filter_map(|line| line.strip_suffix("  (not traced)"));
+            headings.map(str::to_owned).collect::<Vec<_>>()
         };
-        assert_eq!(lineage("r:out/a.txt"), ["produced by r/make", "used by r/patch"]);
-        assert_eq!(lineage("r:out/run.sh"), ["produced by r/make"]);
-        let patched = lineage("r:out/sub/b.txt");
-        assert!(patched[0].starts_with("produced by r/patch  from out/ (4 files) "), "{patched:?}");
+        assert_eq!(steps(&["r:out/a.txt"]), ["r/make"]);
+        assert_eq!(steps(&["--forward", "r:out/a.txt"]), ["r/patch"]);
+        let unused = target.dagmar(&["catalog", "lineage", "--forward", "r:out/run.sh"]);
+        assert!(!unused.out.contains("r/patch"), "{unused:?}");
+        assert_eq!(steps(&["r:out/sub/b.txt"]), ["r/patch", "r/make"]);
         catalog(target, &["get", "r/make", "--to", "copy"]);
-        assert_eq!(lineage("copy/out"), ["produced by r/make", "used by r/patch"]);
+        assert_eq!(steps(&["copy/out"]), ["r/make"]);
+        assert_eq!(steps(&["--forward", "copy/out"]), ["r/patch"]);
     });
 }
 
@@ -149,10 +152,11 @@ steps:
         assert_eq!(catalog(target, &["cat", "r", "model/1/w.bin"]), "second+");
         assert_eq!(catalog(target, &["cat", "r/each[0].fit", "model/w.bin"]), "first+");
         let lineage = catalog(target, &["lineage", "raw/b"]);
-        assert!(
-            lineage.ends_with("\n  input of r  as data/b\n  used by r/each[1].fit\n"),
-            "{lineage}"
-        );
+        assert!(lineage.contains("\ninput of r\n  given  data data/b  "), "{lineage}");
+        let used = catalog(target, &["lineage", "--forward", "raw/b"]);
+        assert!(used.contains("\nr/each[1].fit  ") && !used.contains("each[0]"), "{used}");
+        let model = catalog(target, &["lineage", "r:model/0/w.bin"]);
+        assert!(model.contains("  read   data data/a  ") && !model.contains("data/b"), "{model}");
     });
 }
 

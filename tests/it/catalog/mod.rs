@@ -3,6 +3,7 @@
 pub mod artifacts;
 pub mod directories;
 pub mod downloads;
+pub mod lineage;
 pub mod lost_blobs;
 pub mod returned_data;
 pub mod stores;

@@ -70,10 +70,10 @@ fn runs_are_compared_and_their_metrics_collected() {
         let changed = diff("c", 1).unwrap();
         assert_eq!((changed.steps[0].path.as_str(), changed.omitted_step_count), ("load", 1));
         let (left, right) = (Some("1".into()), Some("2".into()));
-        assert_eq!(
-            changed.causes[0],
-            v1::Difference { subject: "parameter rate".into(), left, right }
-        );
+        let cause = &changed.causes[0];
+        assert_eq!((cause.kind(), &*cause.name), (v1::CauseKind::Parameter, "rate"));
+        let subject = "parameter rate".into();
+        assert_eq!(cause.difference, Some(v1::Difference { subject, left, right }));
         assert_eq!(json_of(target, &["diff", "a", "c"])["steps"][1]["path"], "fit");
         assert_eq!(diff("../c", 0).unwrap_err().code, Code::BadRunId);
 
@@ -102,14 +102,18 @@ fn artifacts_are_traced_and_downloaded() {
                 v1::GetLineageRequest { sha256_prefix: prefix.into(), ..Default::default() };
             service.lineage(request)
         };
-        let runs = lineage(&raw.sha256[..8].to_uppercase()).unwrap().runs;
-        assert_eq!(runs.iter().map(|run| &*run.run_id).collect::<Vec<_>>(), ["b", "a"]);
+        let found = lineage(&raw.sha256[..8].to_uppercase()).unwrap();
         // `model.txt` has the same content.
-        let [load, fit] = &runs[0].producers[..] else { panic!("{runs:?}") };
-        assert_eq!((&*load.step, &*fit.step), ("load", "fit"));
-        assert_eq!((&fit.inputs, &runs[0].consumers), (&vec![raw], &vec!["fit".to_owned()]));
+        let [fit, load] = &found.steps[..] else { panic!("{found:?}") };
+        assert_eq!((&*fit.run_id, &*fit.step, &*load.step), ("b", "fit", "load"));
+        assert_eq!(fit.inputs[0].artifact, Some(raw));
+        assert_eq!(fit.inputs[0].producers, ["b/load"]);
+        assert_eq!(found.other_producers, ["a/fit", "a/load"]);
         assert!(lineage("").is_err());
-        assert_eq!(json_of(target, &["catalog", "lineage", "c:raw.csv"])["runs"][0]["run_id"], "c");
+        assert_eq!(
+            json_of(target, &["catalog", "lineage", "a:raw.csv"])["steps"][0]["run_id"],
+            "a"
+        );
 
         let temp = tempfile::tempdir().unwrap();
         let store = BlobStore::open(temp.path()).unwrap();

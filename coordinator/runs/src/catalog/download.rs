@@ -103,9 +103,7 @@ pub fn store_blob(
         downloaded => return downloaded.and_then(|()| store.locate(blob)),
     };
     // Only the listing of a tree knows the pack of a small file.
-    let (runs, _) = super::lineage::collect(service, &blob.to_string())?;
-    let found = runs.iter().rev().flat_map(|run| &run.producers).flat_map(|it| &it.artifact);
-    let content = found.filter_map(|artifact| stored_content(artifact).ok()).next();
+    let content = super::lineage::find_stored(service, blob)?;
     store_file(service, &content.ok_or(missing)?, store)
 }
 

@@ -1,13 +1,19 @@
-//! Comparison of two runs: the steps whose results differ, and the likely causes.
+//! Comparison of two runs: the steps whose results differ, and why the first of them does.
+//!
+//! Everything comes from the records and the catalog. Today's files play no part.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod causes;
+mod reads;
+mod results;
+mod text;
+
 use std::sync::Arc;
 
 use dagmar_api::{RunAccess, RunLog, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::compare::{
-    ComparedRun, Difference, Outputs, PACKAGES_PREFIX, compare, compare_outputs,
+    ComparedRun, Difference, Outputs, compare_outputs, pair_steps,
 };
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
@@ -15,7 +21,6 @@ use dagmar_storage::tree::StoreLister;
 use dagmar_storage::{BlobStore, files};
 
 use crate::blobs::ServiceBlobs;
-use crate::inputs::InputFiles;
 use crate::steps::for_each_step;
 use crate::{RunBackend, Runs, images};
 
@@ -32,26 +37,24 @@ pub(crate) fn diff(
 ) -> Result<v1::DiffRunsResponse, Error> {
     let load = |run: &str| load_side(runs.run_log(&check_run_id(run)?)?);
     let (left, right) = (load(&request.left_run_id)?, load(&request.right_run_id)?);
-    let comparison = compare(&left, &right, &StoreLister::new(&runs.0))?;
-    let mut causes = comparison.inputs;
-    if let Some((first, _)) = comparison.steps.first() {
-        InputFiles::of_backend(&runs.0)?.add_causes([&left, &right], first, &mut causes)?;
-    }
-    for difference in comparison.environment {
-        causes.extend(package_differences(&runs.0, &difference).unwrap_or(vec![difference]));
-    }
     let max_steps = match request.max_steps {
         0 => DEFAULT_STEPS,
         requested => ITEMS_MAX.min(requested as usize),
     };
-    let omitted_step_count = comparison.steps.len().saturating_sub(max_steps) as u64;
-    let steps = comparison.steps.into_iter().take(max_steps).map(|(path, differences)| {
-        v1::StepDifference { path: format_step_path(&path), differences: to_messages(differences) }
+    let (sides, pairs) = ([&left, &right], pair_steps(&left, &right));
+    let results = results::compare(&runs.0, sides, &pairs, max_steps)?;
+    let explanation = causes::explain(&runs.0, sides, &pairs, &results)?;
+    let steps = results.steps.into_iter().map(|(index, differences)| v1::StepDifference {
+        path: format_step_path(pairs[index].0),
+        differences: differences.into_iter().take(ITEMS_MAX).map(to_message).collect(),
     });
     Ok(v1::DiffRunsResponse {
-        causes: to_messages(causes),
+        causes: explanation.causes,
         steps: steps.collect(),
-        omitted_step_count,
+        omitted_step_count: results.omitted_steps,
+        omitted_cause_count: explanation.omitted_causes,
+        untraced_steps: explanation.untraced_steps,
+        uncompared_step_count: results.uncompared_steps,
     })
 }
 
@@ -63,29 +66,6 @@ pub fn outputs(
     let temp = files::private_temp_dir()?;
     let listings = ServiceBlobs { service, cache: &BlobStore::open(temp.path())? };
     compare_outputs(left, right, &StoreLister::new(&listings))
-}
-
-/// Breaks a difference between two Python environments down into packages, if the backend
-/// still has both environments.
-fn package_differences(
-    backend: &impl RunBackend,
-    environments: &Difference,
-) -> Option<Vec<Difference>> {
-    environments.name.strip_prefix(PACKAGES_PREFIX)?;
-    let [left, right] = environments.values.each_ref().map(|identity| {
-        let list = backend.python_packages(identity.as_deref()?)?;
-        // The first line is the version of Python.
-        let pairs = list.lines().filter_map(|line| line.split_once("==").or(line.split_once(' ')));
-        Some(pairs.map(|(name, version)| (name.to_owned(), version.to_owned())).collect())
-    });
-    let [left, right]: [BTreeMap<String, String>; 2] = [left?, right?];
-    let names: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
-    let changed = names.into_iter().filter(|name| left.get(*name) != right.get(*name));
-    let differences = changed.map(|name| Difference {
-        name: format!("package {name}"),
-        values: [&left, &right].map(|versions| versions.get(name).cloned()),
-    });
-    Some(differences.collect())
 }
 
 /// Loads a run as one side of a comparison.
@@ -111,8 +91,4 @@ pub fn to_message(Difference { name: subject, values }: Difference) -> v1::Diffe
     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
     let [left, right] = values.map(|text| text.map(truncated));
     v1::Difference { subject, left, right }
-}
-
-fn to_messages(differences: Vec<Difference>) -> Vec<v1::Difference> {
-    differences.into_iter().take(ITEMS_MAX).map(to_message).collect()
 }

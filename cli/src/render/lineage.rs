@@ -1,0 +1,154 @@
+//! The lineage of a file: one paragraph for each step.
+
+use dagmar_common::record::display::format_count;
+use dagmar_proto::v1::{self, ArtifactKind, LineageItemKind};
+use serde_json::{Value as Json, json};
+
+use super::catalog::artifact_json;
+use super::text::{escaped, truncate};
+
+const VALUE_WIDTH_MAX: usize = 60;
+/// Other producers and runs that are named; the rest are counted.
+const NAMES_MAX: usize = 5;
+
+/// `name` is what the user has asked for.
+pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> Vec<String> {
+    let mut lines = vec![match &lineage.artifact {
+        Some(artifact) => format!("{}  {}", artifact.path, artifact.sha256),
+        None => format!("no step is known to have read this version of {name}"),
+    }];
+    for step in &lineage.steps {
+        lines.extend([String::new(), heading(step)]);
+        let verb = if step.step.is_empty() { "given" } else { "wrote" };
+        let outputs = step.outputs.iter().map(|item| format!("  {verb}  {}", describe(item)));
+        let inputs = step.inputs.iter().map(|item| format!("  read   {}", describe(item)));
+        if is_forward {
+            lines.extend(inputs.chain(outputs));
+        } else {
+            lines.extend(outputs.chain(inputs).chain(code(step)));
+        }
+        if step.omitted_item_count > 0 {
+            lines.push(format!("  and {} more", step.omitted_item_count));
+        }
+    }
+    if !lineage.other_producers.is_empty() {
+        lines.extend([
+            String::new(),
+            format!("also produced by {}", list(&lineage.other_producers)),
+        ]);
+    }
+    if !lineage.other_versions.is_empty() {
+        lines.extend([String::new(), format!("other versions of {name}")]);
+        let versions = lineage.other_versions.iter();
+        lines.extend(
+            versions.map(|it| format!("  {:.8}  read by {}/{}", it.sha256, it.run_id, it.step)),
+        );
+    }
+    if !lineage.untraced_runs.is_empty() {
+        let runs = list(&lineage.untraced_runs);
+        lines.extend([String::new(), format!("steps without a trace may have read it in {runs}")]);
+    }
+    lines.iter().map(|line| escaped(line)).collect()
+}
+
+fn heading(step: &v1::LineageStep) -> String {
+    let v1::LineageStep { run_id, step: path, cached_from, .. } = step;
+    if path.is_empty() {
+        format!("input of {run_id}")
+    } else if !cached_from.is_empty() {
+        format!("{run_id}/{path}  (cached from {cached_from})")
+    } else if step.traced {
+        format!("{run_id}/{path}")
+    } else {
+        format!("{run_id}/{path}  (not traced)")
+    }
+}
+
+/// `artifact raw.csv  7d48e0d6  from etl-7/load`
+fn describe(item: &v1::LineageItem) -> String {
+    let mut parts = vec![format!("{} {}", noun(item.kind()), item.name).trim_end().to_owned()];
+    match &item.artifact {
+        Some(artifact) if artifact.kind() == ArtifactKind::Directory => {
+            parts[0] += if item.name.is_empty() { " ./" } else { "/" };
+            let files = format_count(artifact.file_count, "file");
+            parts.push(format!("{:.8} ({files})", artifact.sha256));
+        }
+        Some(artifact) if !artifact.url.is_empty() => parts.push(artifact.url.clone()),
+        Some(artifact) => parts.push(format!("{:.8}", artifact.sha256)),
+        None if item.value.is_empty() => {}
+        None => parts.push(truncate(&item.value, VALUE_WIDTH_MAX)),
+    }
+    if !item.producers.is_empty() {
+        parts.push(format!("from {}", item.producers.join(", ")));
+    }
+    parts.join("  ")
+}
+
+fn noun(kind: LineageItemKind) -> &'static str {
+    match kind {
+        LineageItemKind::ProjectFile | LineageItemKind::ExternalFile => "file",
+        LineageItemKind::Artifact => "artifact",
+        LineageItemKind::Data => "data",
+        LineageItemKind::Value => "value",
+        LineageItemKind::Metric => "metric",
+        LineageItemKind::CredentialFile => "credential file",
+        LineageItemKind::Package => "package",
+        LineageItemKind::System => "system",
+        LineageItemKind::Network => "network",
+        LineageItemKind::Unspecified => "input",
+    }
+}
+
+fn code(step: &v1::LineageStep) -> Option<String> {
+    let snapshot = (!step.snapshot.is_empty()).then(|| format!("snapshot {:.8}", step.snapshot));
+    let changes = if step.uncommitted_changes { " with uncommitted changes" } else { "" };
+    let commit = (!step.commit.is_empty()).then(|| format!("commit {:.8}{changes}", step.commit));
+    let parts = Vec::from_iter(snapshot.into_iter().chain(commit));
+    (!parts.is_empty() && !step.step.is_empty()).then(|| format!("  code   {}", parts.join(", ")))
+}
+
+fn list(names: &[String]) -> String {
+    let (named, others) = names.split_at(names.len().min(NAMES_MAX));
+    match others.len() {
+        0 => named.join(", "),
+        count => format!("{} and {count} more", named.join(", ")),
+    }
+}
+
+pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
+    let text = |text: &str| if text.is_empty() { Json::Null } else { json!(text) };
+    let item = |item: &v1::LineageItem| {
+        let kind = item.kind().as_str_name().trim_start_matches("LINEAGE_ITEM_KIND_");
+        json!({
+            "kind": kind.to_lowercase(),
+            "name": item.name,
+            "sha256": item.artifact.as_ref().map(|artifact| text(&artifact.sha256)),
+            "value": text(&item.value),
+            "producers": item.producers,
+        })
+    };
+    let step = |step: &v1::LineageStep| {
+        json!({
+            "run_id": step.run_id,
+            "step": text(&step.step),
+            "traced": step.traced,
+            "cached_from": text(&step.cached_from),
+            "snapshot": text(&step.snapshot),
+            "commit": text(&step.commit),
+            "uncommitted_changes": step.uncommitted_changes,
+            "inputs": Json::from_iter(step.inputs.iter().map(item)),
+            "outputs": Json::from_iter(step.outputs.iter().map(item)),
+            "omitted_items": step.omitted_item_count,
+        })
+    };
+    let version =
+        |it: &v1::FileVersion| json!({ "run_id": it.run_id, "step": it.step, "sha256": it.sha256 });
+    json!({
+        "artifact": lineage.artifact.as_ref().map(artifact_json),
+        "steps": Json::from_iter(lineage.steps.iter().map(step)),
+        "other_producers": lineage.other_producers,
+        "other_versions": Json::from_iter(lineage.other_versions.iter().map(version)),
+        "untraced_runs": lineage.untraced_runs,
+        "truncated": lineage.truncated || !lineage.next_page_token.is_empty(),
+    })
+}

@@ -1,0 +1,253 @@
+//! From a file back to its raw inputs: against causal order, each step that has produced something
+//! wanted makes its own inputs wanted.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+
+use dagmar_api::artifacts::describe_layer;
+use dagmar_common::data::display_path;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::display::format_count;
+use dagmar_proto::v1::{self, LineageItemKind as Kind};
+use dagmar_storage::trace::{FileState, Observation, Trace};
+use dagmar_storage::tree::LayerContent;
+
+use super::step_io::{Data, Inputs, RunSteps, hash_of, is_empty, item, value_item};
+use super::{STEPS_MAX, Search, add_producer};
+use crate::environments;
+use crate::recorded_inputs::{PathOwner, if_available};
+
+const WANTED_MAX: usize = 500_000;
+
+/// An input of a listed step: the index of the step, and that of the input.
+type InputIndex = (usize, usize);
+
+struct WantedFile {
+    input: InputIndex,
+    run: RunId,
+    path: PathBuf,
+    /// A parameter of the run, which none of its steps can have produced.
+    is_initial: bool,
+}
+
+struct Backward<'s, 'a> {
+    search: &'s mut Search<'a>,
+    files: HashMap<Digest, Vec<WantedFile>>,
+    wanted_count: usize,
+    /// The steps of the current run whose values are wanted, with the names of those.
+    values: HashMap<usize, Vec<(InputIndex, String)>>,
+    /// The run whose copy of the searched content is followed, once it is known.
+    origin: Option<RunId>,
+}
+
+/// `runs` has the newest first. `origin` may be empty.
+pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> Result<(), Error> {
+    // Newer runs cannot have contributed, so they come last, as other producers only.
+    let (newer, older) =
+        runs.split_at(runs.iter().position(|it| it.as_str() == origin).unwrap_or(0));
+    let (files, values) = (HashMap::new(), HashMap::new());
+    let mut backward = Backward { search, files, wanted_count: 0, values, origin: None };
+    older.iter().try_for_each(|run| backward.run(run))?;
+    backward.files.clear();
+    newer.iter().try_for_each(|run| backward.run(run))
+}
+
+impl Backward<'_, '_> {
+    fn run(&mut self, run: &RunId) -> Result<(), Error> {
+        if self.search.is_cut_short() {
+            return Ok(());
+        }
+        let Some(run) = self.search.load(run)? else { return Ok(()) };
+        self.values.clear();
+        // A composite repeats the outputs of its steps.
+        for index in (0..run.steps.len()).rev().filter(|it| run.steps[*it].frame_count == 0) {
+            if self.search.is_cut_short() {
+                return Ok(());
+            }
+            self.step(&run, index)?;
+        }
+        let parameters = self.search.reader.outputs(&run.record.initial_parameters, None)?;
+        let mut found = self.matching(parameters)?;
+        found.retain(|data| self.search.is_searched(data.hash()));
+        self.note_location(&found);
+        // An older run may have produced it, so this is not the origin yet.
+        if self.origin.is_none() && !found.is_empty() {
+            let outputs = found.iter().map(|data| data.to_item(&run.credentials)).collect();
+            self.search.add_step(&run, None, false, [Vec::new(), outputs]);
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, run: &RunSteps, index: usize) -> Result<(), Error> {
+        let (step, id) = (&run.steps[index], &run.record.run_id);
+        let trace = self.search.reader.trace(step)?;
+        let outputs = self.search.reader.outputs(&step.outputs, trace.as_ref())?;
+        let (found, values) = (self.matching(outputs)?, self.values.remove(&index));
+        if found.is_empty() && values.is_none() {
+            return Ok(());
+        }
+        self.note_location(&found);
+        let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
+        let read = BTreeSet::from_iter(inputs.data.iter().map(Data::hash));
+        let (reference, mut outputs) = (run.reference(index), Vec::new());
+        for data in found {
+            let mut is_needed = false;
+            if self.search.is_searched(data.hash()) {
+                is_needed = self.origin.get_or_insert_with(|| id.clone()) == id;
+                let others = &mut self.search.response.other_producers;
+                if !is_needed && others.len() < STEPS_MAX && others.last() != Some(&reference) {
+                    others.push(reference.clone());
+                }
+            }
+            // Equal content under another name counts only across runs, and not for a mere copy.
+            let is_distinctive = !is_empty(data.hash()) && !read.contains(&data.hash());
+            let is_provided = |wanted: &WantedFile| {
+                if wanted.run == *id {
+                    !wanted.is_initial && data.is_named_like(&wanted.path)
+                } else {
+                    is_distinctive || data.is_named_like(&wanted.path)
+                }
+            };
+            let wanted = self.files.remove(&data.hash()).unwrap_or_default();
+            self.search.reader.charge(wanted.len());
+            let (provided, open): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_provided);
+            provided.iter().for_each(|wanted| self.link(wanted.input, &reference));
+            if !open.is_empty() {
+                self.files.insert(data.hash(), open);
+            }
+            if is_needed || !provided.is_empty() {
+                outputs.push(data.to_item(&run.credentials));
+            }
+        }
+        let mut names = BTreeSet::new();
+        for (input, name) in values.into_iter().flatten() {
+            self.link(input, &reference);
+            names.insert(name);
+        }
+        let returned = step.outputs.iter().filter(|(name, _)| names.contains(&**name));
+        outputs.extend(returned.map(|(name, value)| value_item(Kind::Value, name, Some(value))));
+        if !outputs.is_empty() {
+            let inputs = self.want(run, index, inputs, trace.as_ref())?;
+            let is_traced = trace.is_some_and(|trace| trace.is_complete());
+            self.search.add_step(run, Some(step), is_traced, [inputs, outputs]);
+        }
+        Ok(())
+    }
+
+    /// The outputs, and the files in them, whose content is searched or wanted.
+    fn matching(&mut self, outputs: Vec<Data>) -> Result<Vec<Data>, Error> {
+        let mut found = Vec::new();
+        for data in outputs {
+            if let LayerContent::Tree(tree) = &data.layer.content {
+                let files = self.search.reader.tree(tree.root)?;
+                self.search.reader.charge(files.len());
+                let files = files.iter().filter(|file| self.is_of_interest(hash_of(file)));
+                found.extend(files.filter_map(|file| data.file(file)));
+            }
+            if self.is_of_interest(data.hash()) {
+                found.push(data);
+            }
+        }
+        Ok(found)
+    }
+
+    fn is_of_interest(&self, hash: Digest) -> bool {
+        self.search.is_searched(hash) || self.files.contains_key(&hash)
+    }
+
+    /// Remembers the first copy of the searched content, or else the first stored one.
+    fn note_location(&mut self, found: &[Data]) {
+        for data in found {
+            let known = self.search.response.artifact.as_ref();
+            if self.search.is_searched(data.hash()) && known.is_none_or(|it| it.hash_only) {
+                let artifact = describe_layer(&data.layer);
+                if known.is_none() || !artifact.hash_only {
+                    self.search.response.artifact = Some(artifact);
+                }
+            }
+        }
+    }
+
+    fn link(&mut self, (step, input): InputIndex, producer: &str) {
+        let step = self.search.response.steps.get_mut(step);
+        if let Some(item) = step.and_then(|step| step.inputs.get_mut(input)) {
+            add_producer(item, producer);
+        }
+    }
+
+    /// Describes the inputs of the step that is listed next, and looks for their producers.
+    fn want(
+        &mut self,
+        run: &RunSteps,
+        index: usize,
+        Inputs { mut data, parameters }: Inputs,
+        trace: Option<&Trace>,
+    ) -> Result<Vec<v1::LineageItem>, Error> {
+        if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
+            data.extend(self.search.reader.shared_inputs(blob)?.iter().cloned().map(Data::traced));
+        }
+        self.search.reader.charge(data.len());
+        let (listed, mut items) = (self.search.response.steps.len(), Vec::new());
+        let (mut packages, mut system_files) = (BTreeSet::new(), 0);
+        for data in data {
+            let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
+            match PathOwner::of(&data.layer.path) {
+                PathOwner::Package { name, .. } if is_traced => _ = packages.insert(name),
+                PathOwner::PackageIndex | PathOwner::Python | PathOwner::System if is_traced => {
+                    system_files += 1;
+                }
+                _ => {
+                    self.want_file(run, (listed, items.len()), &data);
+                    items.push(data.to_item(&run.credentials));
+                }
+            }
+        }
+        for parameter in parameters {
+            let tasks = parameter.provider.map(|it| run.tasks_behind(it, &parameter.name));
+            for task in tasks.into_iter().flatten().take(STEPS_MAX) {
+                let wanted = ((listed, items.len()), parameter.name.to_string());
+                self.values.entry(task).or_default().push(wanted);
+            }
+            items.push(value_item(Kind::Value, &parameter.name, parameter.value.as_ref()));
+        }
+        let Some(trace) = trace else { return Ok(items) };
+        for input in &trace.inputs {
+            if matches!(input.observed, Observation::State(FileState::Credential(_))) {
+                let name = display_path(input.path.as_path());
+                items.push(item(Kind::CredentialFile, name, String::new()));
+            }
+        }
+        let addresses = trace.connections.iter();
+        items.extend(addresses.map(|it| item(Kind::Network, it.clone(), String::new())));
+        let environment =
+            environments::of_step(self.search.reader.source, &run.record, &run.steps[index]);
+        let environment = if_available(environment)?.flatten().unwrap_or_default();
+        for name in packages {
+            let version =
+                environment.python.as_ref().and_then(|it| it.packages.get(&name).cloned());
+            items.push(item(Kind::Package, name, version.unwrap_or_default()));
+        }
+        if system_files > 0 {
+            items.push(item(Kind::System, environment.os, format_count(system_files, "file")));
+        }
+        Ok(items)
+    }
+
+    fn want_file(&mut self, run: &RunSteps, input: InputIndex, data: &Data) {
+        self.wanted_count += 1;
+        if self.wanted_count > WANTED_MAX {
+            self.search.response.truncated = true;
+            return;
+        }
+        let is_parameter = data.kind == Kind::Data;
+        // The place of data in a value changes when a map collects it, so only its content counts.
+        let is_returned = is_parameter && data.provider.is_some();
+        self.files.entry(data.hash()).or_default().push(WantedFile {
+            input,
+            run: run.record.run_id.clone(),
+            path: if is_returned { PathBuf::new() } else { data.layer.path.clone() },
+            is_initial: is_parameter && !is_returned,
+        });
+    }
+}

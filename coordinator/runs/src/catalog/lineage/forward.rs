@@ -1,0 +1,261 @@
+//! From a file to every result that used it: in causal order, the outputs of each step that has
+//! read something derived from the file are derived from it, too.
+
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use dagmar_api::artifacts::describe_layer;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::step_path::format_step_path;
+use dagmar_proto::v1::{self, LineageItemKind as Kind};
+use dagmar_storage::trace::Trace;
+use dagmar_storage::tree::{self, Layer, LayerContent};
+
+use super::step_io::{Data, RunSteps, hash_of, is_empty, returned_items, value_item};
+use super::{STEPS_MAX, Search, add_producer};
+use crate::catalog::namespace::directory_name;
+use crate::recorded_inputs::{self, if_available};
+
+const DERIVED_MAX: usize = 1_000_000;
+
+/// Content that comes from the searched file.
+struct Derived {
+    /// The last step that has produced it, as `RUN/STEP`.
+    producer: Rc<str>,
+    /// Where that step has only passed on content that it had read, or left an empty file, the
+    /// content counts under this path only.
+    path: Option<PathBuf>,
+}
+
+struct Forward<'s, 'a> {
+    search: &'s mut Search<'a>,
+    path: &'s Path,
+    derived: HashMap<Digest, Derived>,
+    /// The derived values of the current run by step and name. Composites pass them on.
+    values: HashMap<(String, Arc<str>), Rc<str>>,
+    /// The files of interest in trees and shared inputs, until more content is derived.
+    matches: HashMap<Digest, Rc<[Layer]>>,
+    /// The other versions of `path` that the current run has read.
+    versions: HashSet<Digest>,
+}
+
+/// `runs` has the newest first. `path` may be empty.
+pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Result<(), Error> {
+    let mut forward = Forward {
+        search,
+        path,
+        derived: HashMap::new(),
+        values: HashMap::new(),
+        matches: HashMap::new(),
+        versions: HashSet::new(),
+    };
+    runs.iter().rev().try_for_each(|run| forward.run(run))
+}
+
+impl Forward<'_, '_> {
+    fn run(&mut self, run: &RunId) -> Result<(), Error> {
+        if self.search.is_cut_short() {
+            return Ok(());
+        }
+        let Some(run) = self.search.load(run)? else { return Ok(()) };
+        self.values.clear();
+        self.versions.clear();
+        self.matches.clear();
+        let mut has_untraced_step = false;
+        for (index, step) in run.steps.iter().enumerate() {
+            let has_trace = Trace::named_in(&step.outputs).is_some();
+            if step.deciding_attempt().is_none() && (!has_trace || step.frame_count > 0) {
+                continue;
+            }
+            if self.search.is_cut_short() {
+                return Ok(());
+            }
+            let trace = self.search.reader.trace(step)?;
+            has_untraced_step |= !trace.as_ref().is_some_and(Trace::is_complete);
+            self.step(&run, index, trace.as_ref())?;
+        }
+        if has_untraced_step && self.is_in_snapshot(&run)? {
+            self.search.response.untraced_runs.push(run.record.run_id.to_string());
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, run: &RunSteps, index: usize, trace: Option<&Trace>) -> Result<(), Error> {
+        let step = &run.steps[index];
+        let inputs = self.search.reader.inputs(run, index, trace)?;
+        let (mut read, mut items) = (self.with_files(run, inputs.data)?, Vec::new());
+        if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
+            let files = self.search.reader.shared_inputs(blob)?;
+            read.extend(self.matching(blob, &files).iter().cloned().map(Data::traced));
+        }
+        let mut listed = HashSet::new();
+        for data in &read {
+            let (hash, is_searched) = (data.hash(), self.search.is_searched(data.hash()));
+            let derived = self.derived.get(&hash).filter(|derived| {
+                derived
+                    .path
+                    .as_ref()
+                    .is_none_or(|it| data.kind == Kind::Data || data.is_named_like(it))
+            });
+            if is_searched {
+                self.search.response.artifact.get_or_insert_with(|| describe_layer(&data.layer));
+            } else if self.is_at_path(run, data) && self.versions.insert(hash) {
+                let versions = &mut self.search.response.other_versions;
+                if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
+                    let (run_id, step) =
+                        (run.record.run_id.to_string(), format_step_path(&step.path));
+                    versions.push(v1::FileVersion { run_id, step, sha256: hash.to_string() });
+                }
+            }
+            if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
+                let mut item = data.to_item(&run.credentials);
+                derived.into_iter().for_each(|it| add_producer(&mut item, &it.producer));
+                items.push(item);
+            }
+        }
+        for parameter in inputs.parameters {
+            let Some(provider) = parameter.provider else { continue };
+            let key = (run.steps[provider].path.to_string(), parameter.name);
+            if let Some(producer) = self.values.get(&key) {
+                let mut item = value_item(Kind::Value, &key.1, parameter.value.as_ref());
+                add_producer(&mut item, producer);
+                items.push(item);
+            }
+        }
+        if !items.is_empty() {
+            let outputs = self.derive(run, index, trace, &read.iter().map(Data::hash).collect())?;
+            self.search.add_step(
+                run,
+                Some(step),
+                trace.is_some_and(Trace::is_complete),
+                [items, outputs],
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the files of interest that the step has got from these directories.
+    fn with_files(&mut self, run: &RunSteps, inputs: Vec<Data>) -> Result<Vec<Data>, Error> {
+        let mut all = Vec::new();
+        for data in inputs {
+            let mut files = Vec::new();
+            if let LayerContent::Tree(tree) = &data.layer.content {
+                let entries = self.search.reader.tree(tree.root)?;
+                // A derived directory stands for its files, if the step has got all of them.
+                if data.patterns.is_some() || !self.derived.contains_key(&tree.hash) {
+                    let matches = self.matching(tree.root, &entries);
+                    self.search.reader.charge(matches.len());
+                    files.extend(matches.iter().filter_map(|file| data.file(file)));
+                }
+                if let Ok(inner) = self.path.strip_prefix(project_path(run, &data))
+                    && let Ok(found) =
+                        entries.binary_search_by(|file| file.path.as_path().cmp(inner))
+                {
+                    files.extend(data.file(&entries[found]));
+                }
+            }
+            all.push(data);
+            all.extend(files);
+        }
+        Ok(all)
+    }
+
+    fn matching(&mut self, key: Digest, files: &[Layer]) -> Rc<[Layer]> {
+        if let Some(matches) = self.matches.get(&key) {
+            return matches.clone();
+        }
+        self.search.reader.charge(files.len());
+        let is_match = |file: &&Layer| {
+            let hash = hash_of(file);
+            self.search.is_searched(hash)
+                || self.derived.contains_key(&hash)
+                || file.path == self.path
+        };
+        let matches: Rc<[Layer]> = files.iter().filter(is_match).cloned().collect();
+        self.matches.insert(key, matches.clone());
+        matches
+    }
+
+    /// Marks the outputs of a step as derived, and describes them.
+    fn derive(
+        &mut self,
+        run: &RunSteps,
+        index: usize,
+        trace: Option<&Trace>,
+        read: &HashSet<Digest>,
+    ) -> Result<Vec<v1::LineageItem>, Error> {
+        let (step, producer) = (&run.steps[index], Rc::<str>::from(run.reference(index)));
+        let outputs = self.search.reader.outputs(&step.outputs, trace)?;
+        for data in &outputs {
+            self.add_derived(data, &producer, read);
+            if let LayerContent::Tree(tree) = &data.layer.content {
+                for file in
+                    self.search.reader.tree(tree.root)?.iter().filter_map(|it| data.file(it))
+                {
+                    self.add_derived(&file, &producer, read);
+                }
+            }
+        }
+        if !outputs.is_empty() {
+            self.matches.clear();
+        }
+        let ends = step.path.match_indices('.').map(|(end, _)| end).chain([step.path.len()]);
+        for end in ends.step_by(2) {
+            for (name, _) in &step.outputs {
+                self.values.insert((step.path[..end].to_owned(), name.clone()), producer.clone());
+            }
+        }
+        let files = outputs.iter().map(|data| data.to_item(&run.credentials));
+        Ok(returned_items(step).chain(files).collect())
+    }
+
+    fn add_derived(&mut self, data: &Data, producer: &Rc<str>, read: &HashSet<Digest>) {
+        self.search.reader.charge(1);
+        if self.derived.len() >= DERIVED_MAX {
+            self.search.response.truncated = true;
+            return;
+        }
+        let hash = data.hash();
+        if read.contains(&hash) && self.derived.get(&hash).is_some_and(|it| it.path.is_none()) {
+            return;
+        }
+        let path = (is_empty(hash) || read.contains(&hash)).then(|| data.layer.path.clone());
+        self.derived.insert(hash, Derived { producer: producer.clone(), path });
+    }
+
+    fn is_at_path(&self, run: &RunSteps, data: &Data) -> bool {
+        !self.path.as_os_str().is_empty() && project_path(run, data) == self.path
+    }
+
+    /// Whether the project of a run had the searched content at its path.
+    fn is_in_snapshot(&self, run: &RunSteps) -> Result<bool, Error> {
+        let is_in_project = self.path.is_relative() && !self.path.as_os_str().is_empty();
+        let snapshot = recorded_inputs::snapshot(&run.record, None).filter(|_| is_in_project);
+        let (Some(root), mut is_found) = (snapshot, false) else { return Ok(false) };
+        if_available(tree::for_each_entry(
+            self.search.reader.source,
+            root,
+            self.path,
+            &mut |entry| {
+                is_found |= entry.content().is_some_and(|it| self.search.is_searched(it.hash));
+                Ok(())
+            },
+        ))?;
+        Ok(is_found)
+    }
+}
+
+/// The path of an input in the project. That of a `file` or `dir` parameter is where it was read.
+fn project_path(run: &RunSteps, data: &Data) -> PathBuf {
+    let mut origins = run.record.context.data_paths.iter().filter(|_| data.kind == Kind::Data);
+    let found = origins.find_map(|(name, origin)| {
+        let (inner, origin) =
+            (data.layer.path.strip_prefix(directory_name(name)).ok()?, Path::new(origin));
+        // A file has its own name below that of its parameter.
+        Some(if origin.ends_with(inner) { origin.to_owned() } else { origin.join(inner) })
+    });
+    found.unwrap_or_else(|| data.layer.path.clone())
+}

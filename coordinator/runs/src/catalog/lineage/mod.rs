@@ -1,0 +1,213 @@
+//! Lineage: from a file back to its raw inputs and code, or forward to every result that used it.
+//!
+//! There is no index. A search is one pass over the steps of all runs, in causal order or against
+//! it, with the set of contents that it is following.
+
+mod backward;
+mod forward;
+mod step_io;
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use dagmar_api::RunService;
+use dagmar_api::artifacts::stored_content;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::NodeRecord;
+use dagmar_common::record::run_filter::ListRunsQuery;
+use dagmar_common::step_path::format_step_path;
+use dagmar_proto::v1;
+use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
+use dagmar_storage::{BlobSource, hash};
+use step_io::{Reader, RunSteps};
+
+use crate::recorded_inputs;
+
+/// A shorter prefix would match unrelated files.
+const PREFIX_DIGITS_MIN: usize = 6;
+const RUNS_MAX: usize = 1_000;
+const RUNS_PER_PAGE: usize = 200;
+const STEPS_MAX: usize = 1_000;
+/// The limits of the inputs and outputs that are listed. The others are followed, too.
+const ITEMS_PER_LIST_MAX: usize = 100;
+const ITEMS_MAX: usize = 10_000;
+const PRODUCERS_MAX: usize = 10;
+
+/// The directories of Dagmar and git, which a stored directory does not include.
+pub(super) const CONTROL_DIRS: [&str; 2] = [".dagmar", ".git"];
+
+/// Where the catalog has the file with this hash.
+pub(super) fn find_stored(
+    service: &dyn RunService,
+    hash: Digest,
+) -> Result<Option<FileContent>, Error> {
+    let mut request =
+        v1::GetLineageRequest { sha256_prefix: hash.to_string(), ..Default::default() };
+    loop {
+        let lineage = service.lineage(request.clone())?;
+        let content = lineage.artifact.and_then(|artifact| stored_content(&artifact).ok());
+        if content.is_some() || lineage.next_page_token.is_empty() {
+            return Ok(content);
+        }
+        request.page_token = lineage.next_page_token;
+    }
+}
+
+/// The hash that a local file or directory would have in the catalog.
+pub fn hash_local(path: &Path) -> Result<Digest, Error> {
+    let content_of = |path: &Path| {
+        let read = File::open(path).and_then(|file| Ok((file.metadata()?, hash(file)?)));
+        let (metadata, hash) = read.map_err(|error| Error::storage("read", path, &error))?;
+        let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+        Ok::<_, Error>(FileContent { hash, size, is_executable, location: FileLocation::Unstored })
+    };
+    if !path.is_dir() {
+        return Ok(content_of(path)?.hash);
+    }
+    let (mut walk, mut entries) = (Walk::new(path), Vec::new());
+    walk.excluded = &CONTROL_DIRS;
+    walk.may_follow = Box::new(|_| true);
+    for found in walk {
+        let (name, found) = found?;
+        let kind = match found {
+            Found::File => EntryKind::File(content_of(&path.join(&name))?),
+            Found::Link(target) => EntryKind::Link(target.into()),
+            Found::EmptyDir => EntryKind::EmptyDir,
+            Found::Unsupported(reason) => return Err(reason.error(&name)),
+        };
+        entries.push(Entry { path: name.into(), kind });
+    }
+    Ok(Tree::new(entries)?.hash())
+}
+
+pub(crate) fn search(
+    service: &dyn RunService,
+    source: &dyn BlobSource,
+    request: &v1::GetLineageRequest,
+) -> Result<v1::GetLineageResponse, Error> {
+    let has_only_path =
+        request.forward && request.sha256_prefix.is_empty() && !request.path.is_empty();
+    let prefix = (!has_only_path).then(|| parse_prefix(&request.sha256_prefix)).transpose()?;
+    let (runs, next_page_token) = list_runs(service, &request.page_token)?;
+    let response = v1::GetLineageResponse { next_page_token, ..Default::default() };
+    let reader = Reader::new(source);
+    let mut search = Search { service, reader, prefix, response, listed_items: 0 };
+    if request.forward {
+        forward::search(&mut search, &runs, Path::new(&request.path))?;
+    } else {
+        backward::search(&mut search, &runs, &request.run_id)?;
+    }
+    Ok(search.response)
+}
+
+/// Newest first, with the token of the older ones.
+fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, String), Error> {
+    let (mut runs, mut page_token) = (Vec::new(), token.to_owned());
+    loop {
+        let query = ListRunsQuery { limit: RUNS_PER_PAGE, page_token, ..Default::default() };
+        let page = service.list(&query)?;
+        runs.extend(page.runs.into_iter().map(|run| run.run_id));
+        page_token = page.next_page_token;
+        if page_token.is_empty() || runs.len() >= RUNS_MAX {
+            return Ok((runs, page_token));
+        }
+    }
+}
+
+/// What both directions share.
+struct Search<'a> {
+    service: &'a dyn RunService,
+    reader: Reader<'a>,
+    /// Hexadecimal digits, as numbers.
+    prefix: Option<Vec<u8>>,
+    response: v1::GetLineageResponse,
+    listed_items: usize,
+}
+
+impl Search<'_> {
+    fn is_searched(&self, hash: Digest) -> bool {
+        self.prefix.as_ref().is_some_and(|prefix| has_prefix(hash, prefix))
+    }
+
+    /// Whether the search has to stop although there is more to look at.
+    fn is_cut_short(&mut self) -> bool {
+        let is_over = self.reader.is_exhausted() || self.response.steps.len() >= STEPS_MAX;
+        self.response.truncated |= is_over;
+        is_over
+    }
+
+    /// None for a run that was removed after it had been listed, or that cannot be searched.
+    fn load(&mut self, run: &RunId) -> Result<Option<RunSteps>, Error> {
+        let run_log = match self.service.run_log(run) {
+            Err(error) if error.code == Code::NotFound => return Ok(None),
+            run_log => run_log?,
+        };
+        let steps = self.reader.load(run_log)?;
+        self.response.truncated |= steps.is_none();
+        Ok(steps)
+    }
+
+    /// Adds a step to the response, and returns its index. Without a step, it stands for the
+    /// parameters of the run.
+    fn add_step(
+        &mut self,
+        run: &RunSteps,
+        step: Option<&NodeRecord>,
+        traced: bool,
+        [inputs, outputs]: [Vec<v1::LineageItem>; 2],
+    ) -> usize {
+        let mut omitted_item_count = 0;
+        let [outputs, inputs] = [outputs, inputs].map(|mut items| {
+            let listed = items.len().min(ITEMS_PER_LIST_MAX).min(ITEMS_MAX - self.listed_items);
+            omitted_item_count += (items.len() - listed) as u64;
+            self.listed_items += listed;
+            items.truncate(listed);
+            items.shrink_to_fit();
+            items
+        });
+        let commit = recorded_inputs::commit(&run.record, step);
+        let snapshot = recorded_inputs::snapshot(&run.record, step);
+        let cached_from = match step.and_then(|step| CacheStatus::find(&step.outputs)) {
+            Some(CacheStatus::Hit { from }) => from,
+            _ => String::new(),
+        };
+        self.response.steps.push(v1::LineageStep {
+            run_id: run.record.run_id.to_string(),
+            step: step.map(|step| format_step_path(&step.path)).unwrap_or_default(),
+            inputs,
+            outputs,
+            omitted_item_count,
+            traced,
+            cached_from,
+            snapshot: snapshot.map(|root| root.to_string()).unwrap_or_default(),
+            commit: commit.map(|commit| commit.identifier.clone()).unwrap_or_default(),
+            uncommitted_changes: commit.is_some_and(|commit| !commit.dependable),
+        });
+        self.response.steps.len() - 1
+    }
+}
+
+fn add_producer(item: &mut v1::LineageItem, producer: &str) {
+    if item.producers.len() < PRODUCERS_MAX && !item.producers.iter().any(|it| it == producer) {
+        item.producers.push(producer.to_owned());
+    }
+}
+
+fn has_prefix(hash: Digest, prefix: &[u8]) -> bool {
+    let digits = hash.0.into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    digits.take(prefix.len()).eq(prefix.iter().copied())
+}
+
+fn parse_prefix(text: &str) -> Result<Vec<u8>, Error> {
+    let digits: Option<Vec<u8>> = text.chars().map(|it| Some(it.to_digit(16)? as u8)).collect();
+    digits.filter(|digits| digits.len() >= PREFIX_DIGITS_MIN).ok_or_else(|| {
+        let detail = format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits");
+        Error::new(Code::NotFound, format!("{} is neither a file nor a hash", sanitize(text)))
+            .with_detail(detail)
+            .with_help("dagmar catalog lineage RUN:PATH")
+    })
+}

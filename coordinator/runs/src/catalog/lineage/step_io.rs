@@ -1,0 +1,478 @@
+//! What each step of a run has read and written, from its record and its trace.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use dagmar_api::RunLog;
+use dagmar_api::artifacts::describe_layer;
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::data::{FileContent, FileLocation, display_path};
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Graph, ItemSource, is_inside};
+use dagmar_common::ids::Digest;
+use dagmar_common::output::{OutputId, OutputKind};
+use dagmar_common::record::artifacts::artifacts_in;
+use dagmar_common::record::compare::describe_value;
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_common::step_path::format_step_reference;
+use dagmar_common::value::Value;
+use dagmar_proto::v1::{self, LineageItemKind as Kind};
+use dagmar_storage::BlobSource;
+use dagmar_storage::trace::{FileState, Input, KeyPart, Observation, SharedInputs, Trace};
+use dagmar_storage::tree::{Layer, LayerContent, Tree};
+
+use crate::catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
+use crate::recorded_inputs::{CredentialPaths, given_values, if_available, initial_value};
+
+/// The steps of one run are held in memory.
+const RUN_STEPS_MAX: usize = 250_000;
+/// The work of one search, in units of about one comparison of a hash.
+const WORK_MAX: usize = 100_000_000;
+const WORK_PER_BLOB: usize = 200;
+const WORK_PER_ENTRY: usize = 10;
+/// The files of trees and shared inputs that stay in memory.
+const CACHED_FILES_MAX: usize = 1_000_000;
+/// How many writers of a parameter are searched for the one that a step got its value from.
+const WRITERS_MAX: usize = 1_000;
+const VALUE_CHARS_MAX: usize = 200;
+
+pub(super) struct RunSteps {
+    pub record: RunRecord,
+    pub graph: Graph,
+    /// In causal order. A composite directly follows its steps.
+    pub steps: Vec<NodeRecord>,
+    pub credentials: CredentialPaths,
+    /// The items of maps, by the paths of their frames.
+    labels: HashMap<Arc<str>, Arc<str>>,
+    /// The steps that have returned each parameter.
+    writers: HashMap<Arc<str>, Vec<usize>>,
+}
+
+/// A file or a directory that a step has read or written.
+#[derive(Clone)]
+pub(super) struct Data {
+    pub kind: Kind,
+    pub layer: Layer,
+    /// The `get` that selects from a directory.
+    pub patterns: Option<Rc<[PathPattern]>>,
+    /// The step that has returned it.
+    pub provider: Option<usize>,
+}
+
+/// A parameter that a step was given.
+pub(super) struct Parameter {
+    pub name: Arc<str>,
+    /// None if the step got only an item of it, and its value is not recorded.
+    pub value: Option<Value>,
+    /// The step that has returned it; None for a parameter of the run.
+    pub provider: Option<usize>,
+}
+
+#[derive(Default)]
+pub(super) struct Inputs {
+    pub data: Vec<Data>,
+    pub parameters: Vec<Parameter>,
+}
+
+/// The files and directories in a value.
+#[derive(Default)]
+struct ValueData {
+    layers: Vec<Layer>,
+    /// Built when a map iterates over the value.
+    items: Option<Items>,
+}
+
+#[derive(Default)]
+struct Items {
+    by_index: HashMap<String, Vec<Layer>>,
+    by_name: HashMap<String, Vec<Layer>>,
+}
+
+/// Reads blobs within a budget. One that is missing or forged must not hide all other lineage.
+pub(super) struct Reader<'a> {
+    pub source: &'a dyn BlobSource,
+    finder: DataFinder<'a>,
+    work: usize,
+    /// By the root of a tree, or by the blob of shared inputs.
+    files: HashMap<Digest, Rc<[Layer]>>,
+    cached_files: usize,
+    /// The parameters of the current run, which most of its steps repeat.
+    values: HashMap<(Arc<str>, Value), ValueData>,
+}
+
+impl RunSteps {
+    pub fn reference(&self, index: usize) -> String {
+        format_step_reference(&self.record.run_id, &self.steps[index].path)
+    }
+
+    /// The last step before `index` that has returned this value. It may be a composite.
+    fn provider(&self, index: usize, name: &str, value: Option<&Value>) -> Option<usize> {
+        let writers = self.writers.get(name)?;
+        let earlier = &writers[..writers.partition_point(|writer| *writer < index)];
+        let is_match = |writer: &usize| {
+            let mut outputs = self.steps[*writer].outputs.iter();
+            outputs.any(|(key, found)| **key == *name && value.is_none_or(|value| value == found))
+        };
+        earlier.iter().rev().take(WRITERS_MAX).copied().find(is_match)
+    }
+
+    /// The tasks that have returned a parameter: a provider itself, or the steps inside it.
+    pub fn tasks_behind(&self, provider: usize, name: &str) -> Vec<usize> {
+        let writers = self.writers.get(name).map_or(&[][..], Vec::as_slice);
+        let writers = writers[..writers.partition_point(|writer| *writer <= provider)].iter().rev();
+        let outer = &self.steps[provider].path;
+        let inside = writers.take_while(|writer| is_inside(&self.steps[**writer].path, outer));
+        inside.copied().filter(|writer| self.steps[*writer].frame_count == 0).collect()
+    }
+}
+
+impl Data {
+    fn new(kind: Kind, layer: Layer) -> Data {
+        Data { kind, layer, patterns: None, provider: None }
+    }
+
+    /// A file that a trace has observed.
+    pub fn traced(layer: Layer) -> Data {
+        Data::new(
+            if layer.path.is_relative() { Kind::ProjectFile } else { Kind::ExternalFile },
+            layer,
+        )
+    }
+
+    pub fn hash(&self) -> Digest {
+        hash_of(&self.layer)
+    }
+
+    /// A file of this directory, if the step has got it.
+    pub fn file(&self, inner: &Layer) -> Option<Data> {
+        let layer =
+            Layer { path: self.layer.path.join(&inner.path), content: inner.content.clone() };
+        let selects = |patterns: &[PathPattern]| patterns.iter().any(|it| it.matches(&layer.path));
+        let is_selected = self.patterns.as_deref().is_none_or(selects);
+        is_selected.then(|| Data { provider: self.provider, ..Data::new(self.kind, layer) })
+    }
+
+    /// Whether two paths can name one file. Those of artifacts are relative to their step.
+    pub fn is_named_like(&self, path: &Path) -> bool {
+        self.layer.path.ends_with(path) || path.ends_with(&self.layer.path)
+    }
+
+    pub fn to_item(&self, credentials: &CredentialPaths) -> v1::LineageItem {
+        let name = display_path(&self.layer.path);
+        if matches!(self.layer.content, LayerContent::File(_))
+            && credentials.contains(&self.layer.path)
+        {
+            return item(Kind::CredentialFile, name, String::new());
+        }
+        let artifact = Some(describe_layer(&self.layer));
+        v1::LineageItem { artifact, ..item(self.kind, name, String::new()) }
+    }
+}
+
+pub(super) fn hash_of(layer: &Layer) -> Digest {
+    match &layer.content {
+        LayerContent::File(content) => content.hash,
+        LayerContent::Tree(tree) => tree.hash,
+    }
+}
+
+/// Empty files and directories are all equal, so their content connects no steps of different runs.
+pub(super) fn is_empty(hash: Digest) -> bool {
+    static EMPTY: std::sync::LazyLock<Digest> = std::sync::LazyLock::new(|| Digest::of(b""));
+    hash == *EMPTY
+}
+
+pub(super) fn item(kind: Kind, name: String, value: String) -> v1::LineageItem {
+    v1::LineageItem { kind: kind.into(), name, value, ..Default::default() }
+}
+
+pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::LineageItem {
+    let text = value.map(describe_value).unwrap_or_default();
+    item(kind, name.to_owned(), text.chars().take(VALUE_CHARS_MAX).collect())
+}
+
+/// The returned values and the metrics of a step.
+pub(super) fn returned_items(step: &NodeRecord) -> impl Iterator<Item = v1::LineageItem> {
+    step.outputs.iter().filter_map(|(key, value)| {
+        let OutputId { kind, name } = OutputId::from_key(key);
+        match kind {
+            OutputKind::Parameter => Some(value_item(Kind::Value, name, Some(value))),
+            OutputKind::Metric => Some(value_item(Kind::Metric, name, Some(value))),
+            _ => None,
+        }
+    })
+}
+
+fn traced_file(path: &Path, state: &FileState) -> Option<Layer> {
+    let FileState::File { hash, size, is_executable } = *state else { return None };
+    let content = FileContent { hash, size, is_executable, location: FileLocation::Unstored };
+    Some(Layer { path: path.to_owned(), content: LayerContent::File(content) })
+}
+
+fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
+    match observed {
+        Observation::State(state) => traced_file(path.as_path(), state),
+        Observation::Module(hash) => traced_file(
+            path.as_path(),
+            &FileState::File { hash: *hash, size: 0, is_executable: false },
+        ),
+        Observation::AbsentOrEmpty | Observation::Listing(_) => None,
+    }
+}
+
+/// Adds the files of a trace, unless the record has them already.
+fn add_traced(data: &mut Vec<Data>, files: impl Iterator<Item = Layer>) {
+    let key = |layer: &Layer| (hash_of(layer), layer.path.file_name().map(ToOwned::to_owned));
+    let declared: HashSet<_> = data.iter().map(|it| key(&it.layer)).collect();
+    data.extend(files.filter(|file| !declared.contains(&key(file))).map(Data::traced));
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(source: &'a dyn BlobSource) -> Self {
+        let (finder, files, values) = (DataFinder::new(source), HashMap::new(), HashMap::new());
+        Reader { source, finder, work: 0, files, cached_files: 0, values }
+    }
+
+    pub fn charge(&mut self, work: usize) {
+        self.work = self.work.saturating_add(work);
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.work > WORK_MAX
+    }
+
+    /// None if the run has too many steps.
+    pub fn load(&mut self, run_log: RunLog) -> Result<Option<RunSteps>, Error> {
+        self.values.clear();
+        let (graph, mut steps, mut labels) = (run_log.decode_graph()?, Vec::new(), HashMap::new());
+        for entry in run_log.entries {
+            unfold(entry?, &mut |entry| {
+                match entry {
+                    RunLogEntry::Node(step) => steps.push(step),
+                    RunLogEntry::Frame(frame) => _ = labels.insert(frame.path, frame.label),
+                    RunLogEntry::Repeated(_) => {}
+                }
+                Ok::<(), Error>(())
+            })?;
+            if steps.len().max(labels.len()) > RUN_STEPS_MAX {
+                return Ok(None);
+            }
+        }
+        self.charge(WORK_PER_BLOB + steps.len() * WORK_PER_ENTRY);
+        steps.sort_by_cached_key(|step| (graph.causal_position(&step.path), step.end_index));
+        let mut writers = HashMap::<_, Vec<usize>>::new();
+        for (index, step) in steps.iter().enumerate() {
+            for (key, _) in step.outputs.iter().filter(|it| OutputKind::Parameter.matches(&it.0)) {
+                writers.entry(key.clone()).or_default().push(index);
+            }
+        }
+        let credentials = CredentialPaths::of([&graph]);
+        Ok(Some(RunSteps { record: run_log.record, graph, steps, credentials, labels, writers }))
+    }
+
+    pub fn trace(&mut self, step: &NodeRecord) -> Result<Option<Trace>, Error> {
+        let Some(blob) = Trace::named_in(&step.outputs) else { return Ok(None) };
+        let trace = if_available(Trace::load(self.source, blob))?;
+        let entries = trace.as_ref().map_or(0, |it| it.inputs.len() + it.writes.len());
+        self.charge(WORK_PER_BLOB + entries * WORK_PER_ENTRY);
+        Ok(trace)
+    }
+
+    /// The files of a tree, relative to it.
+    pub fn tree(&mut self, root: Digest) -> Result<Rc<[Layer]>, Error> {
+        self.cached(root, |source| {
+            let tree = Tree::load_root(source, root)?;
+            let file = |(path, content): (&Path, &FileContent)| Layer {
+                path: path.to_owned(),
+                content: LayerContent::File(content.clone()),
+            };
+            Ok(tree.files().map(file).collect())
+        })
+    }
+
+    pub fn shared_inputs(&mut self, blob: Digest) -> Result<Rc<[Layer]>, Error> {
+        self.cached(blob, |source| {
+            Ok(SharedInputs::load(source, blob)?.0.iter().filter_map(read_file).collect())
+        })
+    }
+
+    fn cached(
+        &mut self,
+        key: Digest,
+        load: impl FnOnce(&dyn BlobSource) -> Result<Rc<[Layer]>, Error>,
+    ) -> Result<Rc<[Layer]>, Error> {
+        if let Some(files) = self.files.get(&key) {
+            return Ok(files.clone());
+        }
+        let files = if_available(load(self.source))?.unwrap_or_default();
+        self.charge(WORK_PER_BLOB + files.len() * WORK_PER_ENTRY);
+        self.cached_files += files.len() + 1;
+        if self.cached_files > CACHED_FILES_MAX {
+            self.files.clear();
+            self.cached_files = files.len();
+        }
+        self.files.insert(key, files.clone());
+        Ok(files)
+    }
+
+    /// The inputs of a step, apart from the shared inputs of its trace.
+    pub fn inputs(
+        &mut self,
+        run: &RunSteps,
+        index: usize,
+        trace: Option<&Trace>,
+    ) -> Result<Inputs, Error> {
+        let (step, mut inputs) = (&run.steps[index], Inputs::default());
+        let given = given_values(&run.graph, &run.record, step);
+        self.charge(given.len() * WORK_PER_ENTRY);
+        let is_used = |name: &str| {
+            trace
+                .filter(|trace| trace.is_complete())
+                .is_none_or(|trace| trace.key.parts.contains_key(&KeyPart::Value(name.to_owned())))
+        };
+        let used = given.iter().filter(|(name, _)| is_used(name));
+        let mut values: BTreeMap<Arc<str>, Option<&Value>> =
+            used.map(|(_, it)| (it.source.clone(), Some(&it.value))).collect();
+
+        // An item of a map gets only its own part of the collection.
+        let mut frames = HashMap::new();
+        let ends =
+            step.path.match_indices('.').skip(1).step_by(2).map(|(end, _)| &step.path[..end]);
+        for (composite, frame) in run.graph.composites_around(&step.path).into_iter().zip(ends) {
+            let Some(items) = composite.items() else { continue };
+            for name in items.source_names() {
+                let value = given.get(name).map(|it| &it.value);
+                let is_returned = run.provider(index, name, None).is_some();
+                let initial = initial_value(&run.record, name).filter(|_| !is_returned);
+                values.insert(name.into(), value.or(initial));
+                if matches!(items.source, ItemSource::Parameter(_)) {
+                    frames.insert(name, frame);
+                }
+            }
+        }
+        for (name, value) in values {
+            let provider = run.provider(index, &name, value);
+            let frame = frames.get(&*name).map(|it| (*it, run.labels.get(*it).map_or("", |it| it)));
+            let layers = match value {
+                Some(value) => self.layers(&name, value, frame)?,
+                None => Vec::new(),
+            };
+            if layers.is_empty() || provider.is_some() && frame.is_none() {
+                inputs.parameters.push(Parameter { name, value: value.cloned(), provider });
+            }
+            let data = layers.into_iter().map(|it| Data { provider, ..Data::new(Kind::Data, it) });
+            inputs.data.extend(data);
+        }
+        inputs.data.extend(artifacts_got(&run.graph, step));
+        add_traced(&mut inputs.data, trace.iter().flat_map(|it| &it.inputs).filter_map(read_file));
+        Ok(inputs)
+    }
+
+    /// The files and directories in the outputs of a step, or in the parameters of a run.
+    pub fn outputs(
+        &mut self,
+        values: &[(Arc<str>, Value)],
+        trace: Option<&Trace>,
+    ) -> Result<Vec<Data>, Error> {
+        let artifacts = artifacts_in(values);
+        let mut data =
+            Vec::from_iter(artifacts.iter().map(|it| Data::new(Kind::Artifact, it.into())));
+        for (name, value) in values.iter().filter(|(key, value)| may_hold_data(key, value)) {
+            data.extend(self.find(name, value)?.into_iter().map(|it| Data::new(Kind::Data, it)));
+        }
+        let writes = trace.iter().flat_map(|trace| &trace.writes);
+        add_traced(&mut data, writes.filter_map(|it| traced_file(it.path.as_path(), &it.state)));
+        Ok(data)
+    }
+
+    fn find(&mut self, name: &str, value: &Value) -> Result<Vec<Layer>, Error> {
+        let mut layers = Vec::new();
+        let mut add = |place: PathBuf, data| layers.push(layer_at(&place, &data));
+        if_available(self.finder.visit(directory_name(name), value, &mut add))?;
+        self.charge(layers.len() * WORK_PER_ENTRY);
+        Ok(layers)
+    }
+
+    /// The data in a parameter, or in the item of it that has this path and label.
+    fn layers(
+        &mut self,
+        name: &Arc<str>,
+        value: &Value,
+        frame: Option<(&str, &str)>,
+    ) -> Result<Vec<Layer>, Error> {
+        if !may_hold_data(name, value) {
+            return Ok(Vec::new());
+        }
+        let key = (name.clone(), value.clone());
+        let mut data = match self.values.remove(&key) {
+            Some(data) => data,
+            None => ValueData { layers: self.find(name, value)?, items: None },
+        };
+        let layers = match frame {
+            None => data.layers.clone(),
+            Some((path, label)) => {
+                let items = match data.items.take() {
+                    Some(items) => items,
+                    None => self.items(&data.layers)?,
+                };
+                data.items.insert(items).select(path, label)
+            }
+        };
+        self.charge(layers.len() * WORK_PER_ENTRY);
+        self.values.insert(key, data);
+        Ok(layers)
+    }
+
+    fn items(&mut self, layers: &[Layer]) -> Result<Items, Error> {
+        let mut items = Items::default();
+        for layer in layers {
+            // The path is `PARAMETER` for a directory, and `PARAMETER/INDEX/NAME` in a list.
+            let mut names = layer.path.iter();
+            match (names.nth(1), &layer.content) {
+                (Some(index), _) => {
+                    let (index, name) = (index.to_string_lossy(), display_path(names.as_path()));
+                    items.by_index.entry(index.into_owned()).or_default().push(layer.clone());
+                    items.by_name.entry(name).or_default().push(layer.clone());
+                }
+                (None, LayerContent::Tree(tree)) => {
+                    for Layer { path, content } in self.tree(tree.root)?.iter() {
+                        let file = Layer { path: layer.path.join(path), content: content.clone() };
+                        items.by_name.insert(display_path(path), vec![file]);
+                    }
+                }
+                (None, LayerContent::File(_)) => {}
+            }
+        }
+        Ok(items)
+    }
+}
+
+impl Items {
+    /// A label has the name of the item's file, or a list of names for a batch.
+    fn select(&self, frame: &str, label: &str) -> Vec<Layer> {
+        let found: Vec<&Vec<Layer>> = match serde_json::from_str::<Vec<String>>(label) {
+            Ok(batch) => batch.iter().filter_map(|name| self.by_name.get(name)).collect(),
+            Err(_) => {
+                let index = frame.rsplit('.').next().unwrap_or_default();
+                self.by_index.get(index).or(self.by_name.get(label)).into_iter().collect()
+            }
+        };
+        found.into_iter().flatten().cloned().collect()
+    }
+}
+
+fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
+    let artifacts = step.attempts.last().map(|attempt| artifacts_in(&attempt.parameters));
+    let Some(artifacts) = artifacts.filter(|artifacts| !artifacts.is_empty()) else {
+        return Vec::new();
+    };
+    let recorded = |name: &str| step.attempts.last()?.parameter(name).cloned();
+    let texts = graph.task_at(&step.path).map(|task| task.recorded_input_patterns(&recorded));
+    let patterns: Rc<[PathPattern]> =
+        texts.iter().flatten().filter_map(|text| PathPattern::new(text).ok()).collect();
+    let got = artifacts.iter().filter(|it| patterns.iter().any(|pattern| it.may_match(pattern)));
+    got.map(|it| Data { patterns: Some(patterns.clone()), ..Data::new(Kind::Artifact, it.into()) })
+        .collect()
+}

@@ -1,0 +1,938 @@
+//! Why the first differing step differs.
+//!
+//! The traces of a step show which of the differences between two runs it has seen. Without them,
+//! every difference that can reach the step is a candidate.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::data::{self, DataRef, FileContent, display_path};
+use dagmar_common::error::Error;
+use dagmar_common::graph::is_inside;
+use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::artifacts::artifacts_in;
+use dagmar_common::record::compare::{
+    ComparedRun, DefinitionChange, Difference, StepPair, compare_definitions, describe_value,
+    image_of, wildcard_path,
+};
+use dagmar_common::record::{NodeRecord, NodeStatus};
+use dagmar_common::step_path::format_step_path;
+use dagmar_common::value::Value;
+use dagmar_proto::v1::{self, CauseKind, Relevance};
+use dagmar_storage::BlobSource;
+use dagmar_storage::credential_files::is_credential_text;
+use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
+use dagmar_storage::tree::{Entry, EntryKind, Tree};
+
+use super::reads::{self, FileChange, Reads, describe_state};
+use super::results::{Results, has_distinct_traces};
+use super::{ITEMS_MAX, text, to_message};
+use crate::environments;
+use crate::recorded_inputs::{
+    self, CredentialPaths, PathOwner, complete_trace, given_values, if_available, initial_value,
+    working_dir,
+};
+
+/// How many steps have their inputs compared.
+const EXAMINED_STEPS_MAX: usize = 100;
+/// How many earlier steps are considered as the writers of undeclared files.
+const PREDECESSORS_MAX: usize = 1_000;
+const TEXT_DIFFS_MAX: usize = 20;
+const ADDRESSES_MAX: usize = 5;
+
+pub(super) struct Explanation {
+    pub causes: Vec<v1::Cause>,
+    pub omitted_causes: u64,
+    pub untraced_steps: Vec<String>,
+}
+
+pub(super) fn explain(
+    blobs: &dyn BlobSource,
+    sides: [&ComparedRun; 2],
+    pairs: &[StepPair<'_>],
+    results: &Results,
+) -> Result<Explanation, Error> {
+    let graphs = sides.map(|side| &side.graph);
+    let mut search = Search {
+        blobs,
+        sides,
+        pairs,
+        results,
+        definitions: &compare_definitions(graphs),
+        credentials: CredentialPaths::of(graphs),
+        examined: HashSet::new(),
+        compared_snapshots: HashSet::new(),
+        causes: CauseList::default(),
+        untraced_steps: Vec::new(),
+        text_diffs: 0,
+    };
+    match results.steps.first() {
+        Some((first, _)) => search.step(*first)?,
+        None => search.steps_with_same_results()?,
+    }
+    search.whole_runs()?;
+    let Search { causes: CauseList { mut all, omitted, .. }, untraced_steps, .. } = search;
+    all.sort_by_key(|cause| cause.relevance);
+    let omitted_causes = (omitted + all.len().saturating_sub(ITEMS_MAX)) as u64;
+    all.truncate(ITEMS_MAX);
+    Ok(Explanation { causes: all, omitted_causes, untraced_steps })
+}
+
+/// Each cause once, with the highest relevance that it has for any step.
+#[derive(Default)]
+struct CauseList {
+    all: Vec<v1::Cause>,
+    by_subject: HashMap<String, usize>,
+    counts: HashMap<Relevance, usize>,
+    omitted: usize,
+    /// How often something that can explain a result was added, even if it was known.
+    explanations: usize,
+    /// No results differ, so nothing is a cause.
+    is_all_unrelated: bool,
+}
+
+/// The step to which causes belong, and their relevance.
+#[derive(Clone, Copy)]
+struct Blame<'a> {
+    step: &'a str,
+    relevance: Relevance,
+}
+
+impl Blame<'_> {
+    fn with(self, relevance: Relevance) -> Self {
+        Blame { relevance, ..self }
+    }
+}
+
+impl CauseList {
+    /// Returns the cause if it is new.
+    fn add(
+        &mut self,
+        blame: Blame<'_>,
+        kind: CauseKind,
+        name: &str,
+        difference: Difference,
+    ) -> Option<&mut v1::Cause> {
+        let relevance = if self.is_all_unrelated { Relevance::Unrelated } else { blame.relevance };
+        self.explanations += usize::from(relevance != Relevance::Unrelated);
+        if let Some(index) = self.by_subject.get(&difference.name) {
+            let known = &mut self.all[*index];
+            known.set_relevance(known.relevance().min(relevance));
+            return None;
+        }
+        let count = self.counts.entry(relevance).or_default();
+        if *count == ITEMS_MAX {
+            self.omitted += 1;
+            return None;
+        }
+        *count += 1;
+        self.by_subject.insert(difference.name.clone(), self.all.len());
+        self.all.push(v1::Cause {
+            kind: kind.into(),
+            relevance: relevance.into(),
+            name: name.to_owned(),
+            step: format_step_path(blame.step),
+            difference: Some(to_message(difference)),
+            text_diff: String::new(),
+        });
+        self.all.last_mut()
+    }
+
+    /// Adds `NOUN NAME` if its values differ.
+    fn compare(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, values: Texts) {
+        if values[0] != values[1] {
+            self.add(blame, kind, name, Difference { name: subject(kind, name), values });
+        }
+    }
+
+    /// Adds something that differs, and whose values are unknown or secret.
+    fn changed(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str) {
+        self.add(blame, kind, name, Difference { name: subject(kind, name), values: [None, None] });
+    }
+
+    fn note(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, sentence: String) {
+        self.add(blame, kind, name, Difference { name: sentence, values: [None, None] });
+    }
+}
+
+fn subject(kind: CauseKind, name: &str) -> String {
+    let noun = match kind {
+        CauseKind::Parameter => "parameter",
+        CauseKind::ParameterFile => "parameter file",
+        CauseKind::ProjectFile | CauseKind::ExternalFile => "file",
+        CauseKind::CredentialFile => "credential file",
+        CauseKind::Artifact => "artifact",
+        CauseKind::Program => "program",
+        CauseKind::Package => "package",
+        CauseKind::Variable => "variable",
+        CauseKind::Secret => "secret",
+        _ => return name.to_owned(),
+    };
+    format!("{noun} {name}")
+}
+
+type Texts = [Option<String>; 2];
+
+/// Where the two versions of a file may be stored.
+type Locations = [Vec<Digest>; 2];
+
+struct Search<'a> {
+    blobs: &'a dyn BlobSource,
+    sides: [&'a ComparedRun; 2],
+    pairs: &'a [StepPair<'a>],
+    results: &'a Results,
+    definitions: &'a [DefinitionChange],
+    credentials: CredentialPaths,
+    examined: HashSet<usize>,
+    compared_snapshots: HashSet<[Digest; 2]>,
+    causes: CauseList,
+    untraced_steps: Vec<String>,
+    text_diffs: usize,
+}
+
+/// A step of which both runs have a complete trace.
+struct Traced<'a> {
+    index: usize,
+    steps: [&'a NodeRecord; 2],
+    traces: [&'a Trace; 2],
+    reads: [&'a Reads; 2],
+}
+
+impl<'a> Search<'a> {
+    fn step(&mut self, index: usize) -> Result<(), Error> {
+        if self.examined.len() == EXAMINED_STEPS_MAX || !self.examined.insert(index) {
+            return Ok(());
+        }
+        let Some(steps) = self.executions(index) else { return self.step_that_did_not_run(index) };
+        match [self.load(steps[0])?, self.load(steps[1])?] {
+            [Some(left), Some(right)] => {
+                let (traces, reads) = ([&left.0, &right.0], [&left.1, &right.1]);
+                self.traced_step(&Traced { index, steps, traces, reads })
+            }
+            [left, right] => {
+                self.untraced_step(steps, left.or(right).as_ref().map(|(_, reads)| reads))?;
+                self.untraced_predecessors(index)
+            }
+        }
+    }
+
+    /// The records of a step, if it is a task with a result in both runs.
+    fn executions(&self, index: usize) -> Option<[&'a NodeRecord; 2]> {
+        let (path, [left, right]) = self.pairs[index];
+        let has_run = |step: &&NodeRecord| {
+            step.deciding_attempt().is_some()
+                || step.status == NodeStatus::Succeeded
+                    && self.sides[1].graph.task_at(path).is_some()
+        };
+        Some([left.filter(has_run)?, right.filter(has_run)?])
+    }
+
+    fn load(&self, step: &NodeRecord) -> Result<Option<(Trace, Reads)>, Error> {
+        let Some(mut trace) = complete_trace(self.blobs, step)? else { return Ok(None) };
+        let Some(shared) = if_available(trace.load_shared_inputs(self.blobs))? else {
+            return Ok(None);
+        };
+        let reads = Reads::new(shared.0.into_iter().chain(std::mem::take(&mut trace.inputs)));
+        Ok(Some((trace, reads)))
+    }
+
+    /// Only the pipeline and the parameters decide whether a step runs.
+    fn step_that_did_not_run(&mut self, index: usize) -> Result<(), Error> {
+        let path = &**self.pairs[index].0;
+        let blame = Blame { step: path, relevance: Relevance::Input };
+        self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
+        let composites = self.sides[1].graph.composites_around(path);
+        for name in composites.iter().flat_map(|composite| composite.referenced_names()) {
+            self.initial_parameter(blame, name)?;
+        }
+        self.initial_parameters(blame.with(Relevance::Candidate))?;
+        self.definitions_of(blame.with(Relevance::Candidate), |_| true);
+        Ok(())
+    }
+
+    /// `reads` are those of the run that has traced the step, if one has.
+    fn untraced_step(
+        &mut self,
+        steps: [&NodeRecord; 2],
+        reads: Option<&Reads>,
+    ) -> Result<(), Error> {
+        let path = &*steps[0].path;
+        self.untraced_steps.push(format_step_path(path));
+        let blame = Blame { step: path, relevance: Relevance::Candidate };
+        self.definitions_of(blame, |change| !change.is_policy());
+        self.given_parameters(blame, steps, &|_| true)?;
+        self.collections(blame, &|_| true)?;
+        self.artifacts(blame, steps);
+        self.image(blame, steps);
+        let environments = self.environments(steps)?;
+        for (name, values) in package_versions(&environments, None) {
+            self.causes.compare(blame, CauseKind::Package, &name, values);
+        }
+        self.snapshots(blame, steps.map(Some), reads)?;
+        self.platform(blame, blame, &environments);
+        self.definitions_of(blame, |_| true);
+        self.worker(blame, steps);
+        Ok(())
+    }
+
+    /// Any earlier step without a trace may have written a file that this one has read.
+    fn untraced_predecessors(&mut self, index: usize) -> Result<(), Error> {
+        let (graph, path) = (&self.sides[1].graph, self.pairs[index].0);
+        let mut seen = HashSet::new();
+        for earlier in (0..index).rev().take(PREDECESSORS_MAX) {
+            let Some(steps) = self.executions(earlier) else { continue };
+            if steps.iter().any(|step| Trace::named_in(&step.outputs).is_none())
+                && self.examined.len() < EXAMINED_STEPS_MAX
+                && graph.precedes(&steps[0].path, path)
+                && seen.insert(wildcard_path(&steps[0].path))
+                && self.examined.insert(earlier)
+            {
+                self.untraced_step(steps, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the most specific causes first: a step is given all variables, but uses few.
+    fn traced_step(&mut self, step: &Traced<'_>) -> Result<(), Error> {
+        let blame = Blame { step: &step.steps[0].path, relevance: Relevance::Input };
+        let (candidate, before) = (blame.with(Relevance::Candidate), self.causes.explanations);
+        let keys = step.traces.map(|trace| &trace.key);
+        let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
+        let sees_all = keys.iter().all(|key| key.parts.contains_key(&KeyPart::ValueNames));
+
+        self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
+        let has_new_definition = self.causes.explanations > before;
+        if !sees_all {
+            self.keyed_parameters(blame, step, &parts)?;
+        }
+        let environments = self.environments(step.steps)?;
+        let changes = reads::changed_files(step.reads);
+        let (own, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
+            matches!(PathOwner::of(change.path.as_path()), PathOwner::Project | PathOwner::External)
+        });
+        self.traced_files(blame, step, own)?;
+        self.traced_packages(blame, step, &environments);
+        self.image(blame, step.steps);
+        self.traced_software(blame, step, &environments, software)?;
+        if sees_all {
+            self.keyed_parameters(blame, step, &parts)?;
+        }
+        let explained = self.causes.explanations > before;
+        for part in &parts {
+            match part {
+                KeyPart::Secret(name) => self.causes.changed(blame, CauseKind::Secret, name),
+                KeyPart::Variable(name) => {
+                    let blame = if explained { candidate } else { blame };
+                    self.causes.changed(blame, CauseKind::Variable, name);
+                }
+                KeyPart::Artifacts(name) => self.causes.changed(blame, CauseKind::Artifact, name),
+                // The description of a pipeline leaves out a few details of a definition.
+                KeyPart::Definition(name)
+                    if !has_new_definition
+                        && keys.iter().all(|key| key.parts.contains_key(part)) =>
+                {
+                    let subject = format!("{name} of {}", format_step_path(blame.step));
+                    self.causes.note(candidate, CauseKind::Definition, name, subject);
+                }
+                _ => {}
+            }
+        }
+        if !self.causes.is_all_unrelated {
+            self.unobserved_inputs(blame, step, before);
+        }
+        self.worker(blame.with(Relevance::Unrelated), step.steps);
+        Ok(())
+    }
+
+    /// What can change a result although the traces agree.
+    fn unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>, before: usize) {
+        let candidate = blame.with(Relevance::Candidate);
+        let addresses = BTreeSet::from_iter(step.traces.iter().flat_map(|it| &it.connections));
+        if !addresses.is_empty() {
+            let addresses = addresses.into_iter().take(ADDRESSES_MAX).map(String::as_str);
+            let addresses = Vec::from_iter(addresses).join(", ");
+            let sentence = format!("the step used the network ({addresses})");
+            self.causes.note(candidate, CauseKind::Network, &addresses, sentence);
+        }
+        if step.steps[0].status != step.steps[1].status {
+            self.definitions_of(candidate, DefinitionChange::is_policy);
+        }
+        for doubt in step.traces.iter().flat_map(|trace| &trace.doubts) {
+            let path = match doubt {
+                Doubt::ModifiedInput(path) if step.reads.iter().all(|it| it.contains(path)) => {
+                    continue;
+                }
+                Doubt::ModifiedInput(path)
+                | Doubt::ChangedWhileRunning(path)
+                | Doubt::ReadSpecialFile(path) => path.to_string(),
+                Doubt::UnrestorableWrite(_) | Doubt::NotTraced(_) => continue,
+            };
+            self.causes.note(candidate, CauseKind::NotComparable, &path, doubt.to_string());
+        }
+        if step.traces[0].key.salt != step.traces[1].key.salt {
+            let sentence = "variables, secrets and credential files cannot be compared: the runs \
+                            hashed them with different salts";
+            self.causes.note(candidate, CauseKind::NotComparable, "", sentence.to_owned());
+        }
+        if self.causes.explanations == before {
+            let sentence = "no recorded input differs: the step is not deterministic (clock, \
+                            randomness, network)";
+            self.causes.note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
+        }
+    }
+
+    /// The traces show inputs that no snapshot has, such as files outside the project.
+    fn steps_with_same_results(&mut self) -> Result<(), Error> {
+        self.causes.is_all_unrelated = true;
+        let mut seen = HashSet::new();
+        for (index, pair) in self.pairs.iter().enumerate() {
+            let Some(steps) = self.executions(index) else { continue };
+            if seen.len() == EXAMINED_STEPS_MAX || !seen.insert(wildcard_path(pair.0)) {
+                continue;
+            }
+            if has_distinct_traces(pair) {
+                self.step(index)?;
+            } else {
+                let blame = Blame { step: pair.0, relevance: Relevance::Unrelated };
+                let environments = self.environments(steps)?;
+                for (name, values) in package_versions(&environments, None) {
+                    self.causes.compare(blame, CauseKind::Package, &name, values);
+                }
+                self.platform(blame, blame, &environments);
+                self.image(blame, steps);
+            }
+        }
+        self.untraced_steps.clear();
+        Ok(())
+    }
+
+    /// Adds the remaining differences.
+    fn whole_runs(&mut self) -> Result<(), Error> {
+        let blame = Blame { step: "", relevance: Relevance::Unrelated };
+        self.initial_parameters(blame)?;
+        self.definitions.iter().for_each(|change| self.definition(blame, change));
+        self.snapshots(blame, [None, None], None)?;
+        self.commit(blame, [None, None]);
+        Ok(())
+    }
+
+    /// The changes of a step, of the composites around it and of the pipeline.
+    fn definitions_of(
+        &mut self,
+        blame: Blame<'_>,
+        is_selected: impl Fn(&DefinitionChange) -> bool,
+    ) {
+        let path = wildcard_path(blame.step);
+        let applies = |it: &&DefinitionChange| it.step.is_empty() || is_inside(&path, &it.step);
+        let changes = self.definitions.iter().filter(applies).filter(|it| is_selected(it));
+        let mut changes = Vec::from_iter(changes);
+        changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
+        changes.into_iter().for_each(|change| self.definition(blame, change));
+    }
+
+    fn definition(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
+        let difference = Difference { name: change.subject(), values: change.values.clone() };
+        let (blame, name) = (Blame { step: &change.step, ..blame }, change.key.as_deref());
+        let cause =
+            self.causes.add(blame, CauseKind::Definition, name.unwrap_or_default(), difference);
+        if let (Some(cause), [Some(left), Some(right)]) = (cause, &change.values)
+            && [left, right].iter().any(|text| text.trim_end().contains('\n'))
+            && self.text_diffs < TEXT_DIFFS_MAX
+        {
+            self.text_diffs += 1;
+            cause.text_diff = text::unified_diff(left, right);
+        }
+    }
+
+    fn initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {
+        let all = self.sides.into_iter().flat_map(|side| &side.record.initial_parameters);
+        let names = BTreeSet::from_iter(all.map(|(name, _)| name));
+        names.into_iter().try_for_each(|name| self.initial_parameter(blame, name))
+    }
+
+    fn initial_parameter(&mut self, blame: Blame<'_>, name: &str) -> Result<(), Error> {
+        self.parameter(blame, name, self.sides.map(|side| initial_value(&side.record, name)))
+    }
+
+    /// The values that the keys show to differ.
+    fn keyed_parameters(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        parts: &BTreeSet<&KeyPart>,
+    ) -> Result<(), Error> {
+        let differs = |name: &str| parts.contains(&KeyPart::Value(name.to_owned()));
+        let (before, task) = (self.causes.explanations, self.sides[1].graph.task_at(blame.step));
+        let sources = |name: &str| {
+            let arguments = task.into_iter().flat_map(|task| task.arguments.iter().flatten());
+            differs(name)
+                || arguments.into_iter().any(|it| it.source() == Some(name) && differs(it.name()))
+        };
+        self.collections(blame, &sources)?;
+        // Placeholders reach the key as part of the definition.
+        let is_substituted =
+            |name: &str| task.is_some_and(|it| it.substituted_names().any(|other| other == name));
+        self.given_parameters(blame, step.steps, &|name| differs(name) || is_substituted(name))?;
+        if self.causes.explanations > before {
+            return Ok(());
+        }
+        // The record of an attempt leaves out values that are too many.
+        for part in parts {
+            if let KeyPart::Value(name) = part
+                && step.traces.iter().all(|trace| trace.key.parts.contains_key(part))
+                && task.and_then(|task| task.argument(name)).is_none_or(|it| it.source().is_some())
+            {
+                self.causes.changed(blame, CauseKind::Parameter, name);
+            }
+        }
+        Ok(())
+    }
+
+    fn given_parameters(
+        &mut self,
+        blame: Blame<'_>,
+        steps: [&NodeRecord; 2],
+        is_selected: &dyn Fn(&str) -> bool,
+    ) -> Result<(), Error> {
+        let given = [0, 1].map(|side| {
+            given_values(&self.sides[side].graph, &self.sides[side].record, steps[side])
+        });
+        let all = BTreeMap::from_iter(given.iter().flatten().map(|(name, it)| (name, &it.source)));
+        let (mut common, mut one_sided) = (Vec::new(), Vec::new());
+        for (name, source) in all.into_iter().filter(|(name, _)| is_selected(name)) {
+            let values = given.each_ref().map(|side| side.get(name).map(|it| &it.value));
+            let list = if values.contains(&None) { &mut one_sided } else { &mut common };
+            list.push((source, values));
+        }
+        for (source, values) in common.into_iter().chain(one_sided) {
+            let initial = self.sides.map(|side| initial_value(&side.record, source));
+            if values != initial && values[0] != values[1] {
+                // Earlier steps have the same results, so another one may have provided the value.
+                self.definitions_of(blame, DefinitionChange::is_order);
+            }
+            self.parameter(blame, source, values)?;
+        }
+        Ok(())
+    }
+
+    /// The collections of the maps around a step, of which it gets one item.
+    fn collections(
+        &mut self,
+        blame: Blame<'_>,
+        is_selected: &dyn Fn(&str) -> bool,
+    ) -> Result<(), Error> {
+        for composite in self.sides[1].graph.composites_around(blame.step) {
+            if let Some(items) = composite.items()
+                && items.item_names().any(is_selected)
+            {
+                items.source_names().try_for_each(|name| self.initial_parameter(blame, name))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn parameter(
+        &mut self,
+        blame: Blame<'_>,
+        name: &str,
+        values: [Option<&Value>; 2],
+    ) -> Result<(), Error> {
+        if values[0].map(data::identity) == values[1].map(data::identity) {
+            return Ok(());
+        }
+        let entries = match values.map(|value| DataRef::from_value(value?)) {
+            [Some(left), Some(right)] => [self.entries(left)?, self.entries(right)?],
+            _ => [None, None],
+        };
+        if let [Some(left), Some(right)] = &entries
+            && let changes = changed_entries([left, right])
+            && !changes.is_empty()
+        {
+            for (path, entries) in changes {
+                let name = format!("{name}/{}", display_path(path));
+                self.stored_file(blame, CauseKind::ParameterFile, &name, path, entries)?;
+            }
+        } else {
+            let texts = values.map(|value| value.map(describe_value));
+            self.causes.compare(blame, CauseKind::Parameter, name, texts);
+        }
+        Ok(())
+    }
+
+    fn entries(&self, data: DataRef) -> Result<Option<Tree>, Error> {
+        match data {
+            DataRef::File { name, content } => {
+                if_available(Tree::new(vec![Entry::file(name, content)]))
+            }
+            DataRef::Dir { tree, .. } => if_available(Tree::load_root(self.blobs, tree.root)),
+            DataRef::Object { .. } => Ok(None),
+        }
+    }
+
+    /// Earlier steps have the same results, so these are artifacts that are declared to vary.
+    fn artifacts(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+        let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else { return };
+        let mut hashes = BTreeMap::<String, Texts>::new();
+        for (side, attempt) in [left, right].into_iter().enumerate() {
+            for artifact in artifacts_in(&attempt.parameters) {
+                let hash = Some(format!("{:.12}", artifact.hash()));
+                hashes.entry(artifact.path().to_owned()).or_default()[side] = hash;
+            }
+        }
+        for (path, values) in hashes {
+            self.causes.compare(blame, CauseKind::Artifact, &path, values);
+        }
+    }
+
+    fn snapshots_of(&self, steps: [Option<&NodeRecord>; 2]) -> [Option<Digest>; 2] {
+        [0, 1].map(|side| recorded_inputs::snapshot(&self.sides[side].record, steps[side]))
+    }
+
+    fn snapshots(
+        &mut self,
+        blame: Blame<'_>,
+        steps: [Option<&NodeRecord>; 2],
+        reads: Option<&Reads>,
+    ) -> Result<(), Error> {
+        let [Some(left), Some(right)] = self.snapshots_of(steps) else {
+            self.commit(blame, steps);
+            return Ok(());
+        };
+        if left == right || !self.compared_snapshots.insert([left, right]) {
+            return Ok(());
+        }
+        let load = |root| if_available(Tree::load_root(self.blobs, root));
+        let [Some(left), Some(right)] = [load(left)?, load(right)?] else {
+            self.commit(blame, steps);
+            return Ok(());
+        };
+        let (mut changes, outputs) = (changed_entries([&left, &right]), self.declared_outputs());
+        // A run in place finds the outputs of the one before in its project.
+        changes.retain(|(path, _)| {
+            let is_output = |(dir, pattern): &(PathBuf, PathPattern)| {
+                path.strip_prefix(dir).is_ok_and(|own| pattern.matches(own))
+            };
+            !self.is_pipeline_file(path)
+                && !self.results.written.contains(&TracedPath::new(path))
+                && !outputs.iter().any(is_output)
+        });
+        changes.sort_by_key(|(path, entries)| {
+            let is_read = reads.is_some_and(|reads| reads.contains(&TracedPath::new(path)));
+            (!is_read, entries.contains(&None))
+        });
+        for (path, entries) in changes {
+            self.stored_file(blame, CauseKind::ProjectFile, &display_path(path), path, entries)?;
+        }
+        Ok(())
+    }
+
+    /// The patterns of `put`, each with the directory of its step.
+    fn declared_outputs(&self) -> Vec<(PathBuf, PathPattern)> {
+        let (graph, mut outputs) = (&self.sides[0].graph, Vec::new());
+        for (path, task) in graph.steps().filter(|(_, task)| !task.catalog.put.is_empty()) {
+            let dir = working_dir(graph, &path.replace(".*.", ".0."));
+            let patterns = task.catalog.put.iter().filter_map(|text| PathPattern::new(text).ok());
+            // A pattern such as `*` also matches the project's own files.
+            let patterns = patterns.filter(|pattern| !pattern.base().is_empty());
+            outputs.extend(patterns.map(|pattern| (dir.clone(), pattern)));
+        }
+        outputs
+    }
+
+    /// The changes of these files are reported by key.
+    fn is_pipeline_file(&self, path: &Path) -> bool {
+        self.sides.iter().map(|side| &side.record.context).any(|context| {
+            let mut files = context.nested_files.keys().chain([&context.pipeline_file]);
+            files.any(|file| Path::new(file.trim_start_matches("./")) == path)
+        })
+    }
+
+    fn stored_file(
+        &mut self,
+        blame: Blame<'_>,
+        kind: CauseKind,
+        name: &str,
+        path: &Path,
+        entries: [Option<&Entry>; 2],
+    ) -> Result<(), Error> {
+        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, state_of_entry)));
+        let blobs = self.blobs;
+        let read = |side: usize, _| match entries[side].and_then(Entry::content) {
+            Some(content) => text::read(blobs, content),
+            None => Ok(None),
+        };
+        self.file(blame, kind, name, &FileChange { path: TracedPath::new(path), states }, &read)
+    }
+
+    /// `read` returns the text with a hash on one side.
+    fn file(
+        &mut self,
+        blame: Blame<'_>,
+        kind: CauseKind,
+        name: &str,
+        FileChange { path, states }: &FileChange,
+        read: &dyn Fn(usize, Digest) -> Result<Option<String>, Error>,
+    ) -> Result<(), Error> {
+        let mut is_credential = self.credentials.contains(path.as_path())
+            || states.iter().any(|state| matches!(state, Some(FileState::Credential(_))));
+        let is_shown = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
+        let mut texts: Texts = [None, None];
+        if is_shown && !is_credential && self.text_diffs < TEXT_DIFFS_MAX {
+            for (side, state) in states.iter().enumerate() {
+                texts[side] = match state {
+                    Some(FileState::Absent) => Some(String::new()),
+                    Some(FileState::File { hash, .. }) => read(side, *hash)?,
+                    _ => None,
+                };
+            }
+            is_credential = texts.iter().flatten().any(|text| is_credential_text(text));
+        }
+        if is_credential {
+            self.causes.changed(blame, CauseKind::CredentialFile, name);
+            return Ok(());
+        }
+        let values = states.each_ref().map(|state| match state {
+            Some(state) => describe_state(state, false),
+            None => Some("present".to_owned()),
+        });
+        let difference = Difference { name: subject(kind, name), values };
+        if let Some(cause) = self.causes.add(blame, kind, name, difference)
+            && let [Some(left), Some(right)] = &texts
+        {
+            self.text_diffs += 1;
+            cause.text_diff = text::unified_diff(left, right);
+        }
+        Ok(())
+    }
+
+    /// Adds the causes of the steps that wrote these files, and then the files.
+    fn traced_files(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        mut changes: Vec<FileChange>,
+    ) -> Result<(), Error> {
+        if step.traces[0].key.salt != step.traces[1].key.salt {
+            changes.retain(|change| {
+                !change.states.iter().all(|state| matches!(state, Some(FileState::Credential(_))))
+            });
+        }
+        // What the step wrote in the other run is more likely a consequence than a cause.
+        changes.sort_by_key(|change| {
+            let is_directory = change.states.contains(&Some(FileState::Directory));
+            (self.results.written.contains(&change.path), is_directory)
+        });
+        let writers = changes.iter().filter_map(|change| self.results.writers.get(&change.path));
+        for writer in BTreeSet::from_iter(writers.copied().filter(|it| *it < step.index)) {
+            self.step(writer)?;
+        }
+        let snapshots = self.snapshots_of(step.steps.map(Some));
+        let mut has_unknown_origin = false;
+        for (number, change) in changes.iter().enumerate() {
+            let (path, writer) = (change.path.as_path(), self.results.writers.get(&change.path));
+            let mut locations: Locations = [0, 1].map(|side| {
+                snapshots[side].into_iter().chain(step.traces[side].input_files).collect()
+            });
+            if number < TEXT_DIFFS_MAX {
+                match writer {
+                    Some(writer) => self.add_written_files(*writer, &mut locations)?,
+                    None => has_unknown_origin |= !self.is_in_snapshots(change, snapshots)?,
+                }
+            }
+            let (blobs, kind) = (self.blobs, file_kind(change));
+            let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);
+            self.file(blame, kind, &change.path.to_string(), change, &read)?;
+        }
+        if has_unknown_origin {
+            self.untraced_predecessors(step.index)?;
+        }
+        Ok(())
+    }
+
+    fn add_written_files(&self, writer: usize, locations: &mut Locations) -> Result<(), Error> {
+        for (trees, step) in locations.iter_mut().zip(self.pairs[writer].1) {
+            let trace = step.map(|step| complete_trace(self.blobs, step)).transpose()?;
+            trees.extend(trace.flatten().and_then(|trace| trace.written_files));
+        }
+        Ok(())
+    }
+
+    /// Whether the step has read the file as it was when the runs were submitted.
+    fn is_in_snapshots(
+        &self,
+        change: &FileChange,
+        snapshots: [Option<Digest>; 2],
+    ) -> Result<bool, Error> {
+        for (state, snapshot) in change.states.iter().zip(snapshots) {
+            let Some(hash) = state.as_ref().and_then(FileState::hash) else { continue };
+            let Some(root) = snapshot.filter(|_| change.path.is_in_project()) else {
+                return Ok(false);
+            };
+            let content = text::content_at(self.blobs, root, change.path.as_path())?;
+            if content.is_none_or(|content| content.hash != hash) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// One line for each package, however many of its files differ.
+    fn traced_packages(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        environments: &Environments,
+    ) {
+        let versions = package_versions(environments, Some(step.reads));
+        let mut unattributed = reads::changed_packages(step.reads);
+        unattributed.retain(|name| !versions.contains_key(*name));
+        let is_used = |name: &str| step.reads.iter().any(|reads| reads.uses_package(name));
+        // A module need not be named like its package.
+        let others = match versions.keys().filter(|name| !is_used(name)).count() {
+            _ if unattributed.is_empty() => Relevance::Unrelated,
+            1 => Relevance::Input,
+            _ => Relevance::Candidate,
+        };
+        for (name, values) in versions {
+            let blame = if is_used(&name) { blame } else { blame.with(others) };
+            self.causes.compare(blame, CauseKind::Package, &name, values);
+        }
+        for name in unattributed {
+            self.causes.changed(blame, CauseKind::Package, name);
+        }
+    }
+
+    /// A new version of Python or of the operating system stands for all its files.
+    fn traced_software(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        environments: &Environments,
+        mut changes: Vec<FileChange>,
+    ) -> Result<(), Error> {
+        let uses_python = step.reads.iter().any(|reads| reads.uses_python);
+        let python = if uses_python { blame } else { blame.with(Relevance::Unrelated) };
+        let (has_new_python, has_new_system) = self.platform(python, blame, environments);
+        changes.retain(|change| match PathOwner::of(change.path.as_path()) {
+            PathOwner::Python => !has_new_python && !has_new_system,
+            _ => !has_new_system,
+        });
+        changes.sort_by_key(|change| file_kind(change) != CauseKind::Program);
+        self.traced_files(blame, step, changes)
+    }
+
+    fn environments(&self, steps: [&NodeRecord; 2]) -> Result<Environments, Error> {
+        let load = |side: usize| {
+            let found = environments::of_step(self.blobs, &self.sides[side].record, steps[side]);
+            if_available(found).map(Option::flatten)
+        };
+        Ok(load(0)?.zip(load(1)?).map(<[_; 2]>::from))
+    }
+
+    /// Returns whether Python differs, and whether the system does.
+    fn platform(
+        &mut self,
+        python: Blame<'_>,
+        system: Blame<'_>,
+        environments: &Environments,
+    ) -> (bool, bool) {
+        let Some(both) = environments.as_ref().map(|both| both.each_ref()) else {
+            return (false, false);
+        };
+        let versions = both.map(|it| Some(it.python.as_ref()?.version.clone()));
+        let has_new_python = matches!(&versions, [Some(left), Some(right)] if left != right);
+        if has_new_python {
+            self.causes.compare(python, CauseKind::Python, "Python", versions);
+        }
+        let names = both.map(|it| Some(it.os.clone()));
+        let architectures = both.map(|it| Some(it.architecture.clone()));
+        let has_new_system = names[0] != names[1] || architectures[0] != architectures[1];
+        self.causes.compare(system, CauseKind::System, "operating system", names);
+        self.causes.compare(system, CauseKind::System, "architecture", architectures);
+        (has_new_python, has_new_system)
+    }
+
+    fn image(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+        self.causes.compare(blame, CauseKind::Image, "container image", steps.map(image_of));
+    }
+
+    fn worker(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+        let workers = steps.map(|step| Some(step.attempts.last()?.worker.to_string()));
+        if workers.iter().all(Option::is_some) && !self.causes.is_all_unrelated {
+            self.causes.compare(blame, CauseKind::Worker, "worker", workers);
+        }
+    }
+
+    fn commit(&mut self, blame: Blame<'_>, steps: [Option<&NodeRecord>; 2]) {
+        let commits = [0, 1].map(|side| {
+            let commit = recorded_inputs::commit(&self.sides[side].record, steps[side])?;
+            Some(format!("{:.12}", commit.identifier))
+        });
+        self.causes.compare(blame, CauseKind::Commit, "commit", commits);
+    }
+}
+
+/// None unless both runs have recorded the environment of a step.
+type Environments = Option<[HostEnvironment; 2]>;
+
+/// The packages whose versions differ. The traces know those of the interpreters that a script has
+/// started itself.
+fn package_versions(
+    environments: &Environments,
+    reads: Option<[&Reads; 2]>,
+) -> BTreeMap<String, Texts> {
+    let listed = reads.map(|reads| reads.map(|it| &it.versions));
+    let recorded = environments.as_ref().and_then(|[left, right]| {
+        Some([&left.python.as_ref()?.packages, &right.python.as_ref()?.packages])
+    });
+    let listed = listed.filter(|both| both.iter().all(|versions| !versions.is_empty()));
+    let mut changed = BTreeMap::new();
+    for both in listed.into_iter().chain(recorded) {
+        for name in both.iter().flat_map(|versions| versions.keys()) {
+            let values = both.map(|versions| versions.get(name).cloned());
+            if values[0] != values[1] {
+                changed.insert(name.clone(), values);
+            }
+        }
+    }
+    changed
+}
+
+fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
+    let is_executable =
+        states.iter().any(|it| matches!(it, Some(FileState::File { is_executable: true, .. })));
+    let is_library = path.as_path().iter().any(|name| name == "lib" || name == "lib64");
+    if path.is_in_project() {
+        CauseKind::ProjectFile
+    } else if is_executable && !is_library {
+        CauseKind::Program
+    } else {
+        CauseKind::ExternalFile
+    }
+}
+
+fn state_of_entry(entry: &Entry) -> FileState {
+    match &entry.kind {
+        EntryKind::File(FileContent { hash, size, is_executable, .. }) => {
+            FileState::File { hash: *hash, size: *size, is_executable: *is_executable }
+        }
+        EntryKind::Link(target) => FileState::Link(target.as_os_str().as_encoded_bytes().to_vec()),
+        EntryKind::EmptyDir => FileState::Directory,
+    }
+}
+
+/// The files and links that differ between two trees, sorted by path.
+fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<&Entry>; 2])> {
+    let added = right.entries().iter().filter(|entry| left.get(&entry.path).is_none());
+    let paths = left.entries().iter().chain(added).map(|entry| &*entry.path);
+    let pairs = paths.map(|path| (path, [left.get(path), right.get(path)]));
+    let state = |entry: Option<&Entry>| {
+        entry.map(state_of_entry).filter(|state| *state != FileState::Directory)
+    };
+    let mut changes = Vec::from_iter(pairs.filter(|(_, [old, new])| state(*old) != state(*new)));
+    changes.sort_by_key(|(path, _)| *path);
+    changes
+}
