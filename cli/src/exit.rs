@@ -16,6 +16,7 @@ pub enum Exit {
     Unreachable = 5,
     StillRunning = 6,
     NotFound = 7,
+    NotVerified = 8,
     Interrupted = 130,
 }
 
@@ -26,7 +27,7 @@ pub fn help() -> String {
 }
 
 impl Exit {
-    pub const ALL: [Exit; 9] = [
+    pub const ALL: [Exit; 10] = [
         Exit::Success,
         Exit::Failed,
         Exit::Usage,
@@ -35,19 +36,23 @@ impl Exit {
         Exit::Unreachable,
         Exit::StillRunning,
         Exit::NotFound,
+        Exit::NotVerified,
         Exit::Interrupted,
     ];
 
     pub fn meaning(self) -> &'static str {
         match self {
             Exit::Success => "success, including an empty list",
-            Exit::Failed => "the run failed, or the command failed for another reason",
+            Exit::Failed => {
+                "the run failed, `reproduce` found a difference, or another error occurred"
+            }
             Exit::Usage => "invalid flag, pipeline or parameter; nothing was submitted",
             Exit::Cancelled => "the run was cancelled",
             Exit::Forbidden => "permission denied",
             Exit::Unreachable => "the coordinator or the run's process is unreachable",
             Exit::StillRunning => "the run is still in progress",
             Exit::NotFound => "the run or step was not found, or the name is ambiguous",
+            Exit::NotVerified => "`reproduce` found no difference, but could not check everything",
             Exit::Interrupted => "interrupted by Ctrl-C before anything was submitted",
         }
     }

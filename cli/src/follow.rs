@@ -105,6 +105,25 @@ pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions) ->
     report_end(session, foreground.finish()?, options, display.has_listed_failures)
 }
 
+/// Like [`to_end`], but leaves stdout to the caller, and suggests no further commands.
+pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Failure> {
+    let StartedRun { run, foreground, .. } = started;
+    let options = FollowOptions::new(Verbosity::Normal);
+    show(&mut ProgressDisplay::new(session, &run), options, foreground.as_deref(), None)?;
+    if let Some(foreground) = foreground {
+        foreground.finish()?.warnings.iter().for_each(|warning| session.notices().warn(warning));
+    }
+    let (summary, mut failures) = (session.service.summary(&run)?, Failures::default());
+    session.hint(&progress::end_line(&summary, &session.err));
+    if summary.counts.failed > 0 {
+        for entry in session.service.run_log(&run)?.entries {
+            failures.push(&entry?);
+        }
+    }
+    failures.lines(run.as_str(), &session.err).iter().for_each(|line| session.hint(line));
+    Ok(summary.status)
+}
+
 /// Follows a run that another process executes, and reports its end.
 pub fn wait(
     session: &Session,

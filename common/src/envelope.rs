@@ -47,6 +47,8 @@ pub enum EnvelopeKind {
     PersistedStart = 15,
     /// The files that the commands of a run refer to, as they were when it ran.
     Sources = 16,
+    /// The results that the steps of a reproduction return instead of running.
+    RecordedResults = 26,
     /// A node of a directory tree in the catalog.
     TreeNode = 17,
     /// What a step was given, read and wrote.

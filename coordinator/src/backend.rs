@@ -196,6 +196,10 @@ impl RunBackend for ClusterBackend {
             .with_help("upload the files through BlobService"))
     }
 
+    fn store_blobs(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.blobs.store_own(write)
+    }
+
     fn for_stream(&self, closed: Receiver<()>) -> Option<Self> {
         let mut backend = self.clone();
         backend.live.closed = closed;

@@ -125,7 +125,8 @@ impl EmbeddedCluster {
         mode: OpenMode,
         share: Option<ProcessShare>,
     ) -> Result<EmbeddedCluster, Error> {
-        let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
+        let (directory, project) =
+            (live.dir().to_owned(), crate::fresh_directory::steps_directory(live));
         EmbeddedCluster::open(&EmbeddedConfig { directory, project, share }, mode)
     }
 

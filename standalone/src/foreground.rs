@@ -49,6 +49,13 @@ pub(crate) fn launch(
     (submission.run, submission.is_id_generated) = (live.run().clone(), false);
     live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
+    if let Some(contents) = &submission.context.fresh_directory
+        && let Err(error) = crate::fresh_directory::create(directory, &live, contents)
+    {
+        // If this fails, the next run in this directory removes it.
+        let _ = live.remove();
+        return Err(error.with_detail("nothing was submitted"));
+    }
     start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
 }
 

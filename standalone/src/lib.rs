@@ -16,6 +16,7 @@ pub mod download;
 pub mod embedded;
 pub mod exported;
 mod foreground;
+mod fresh_directory;
 mod input_fingerprints;
 mod interrupted;
 mod live_directory;

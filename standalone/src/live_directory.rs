@@ -451,7 +451,8 @@ fn try_remove_dir(dir: &Path) {
 }
 
 fn remove_dir(dir: &Path) -> Result<(), Error> {
-    match fs::remove_dir_all(dir) {
+    // Steps may have left directories that are read-only.
+    match dagmar_worker::remove_dir::remove_all(dir) {
         // Another process may have removed it first.
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::storage("remove", dir, &error))

@@ -19,6 +19,10 @@ const UNDELIVERED: &str = "undelivered";
 /// Delivers an archived run to all its sinks, even if some fail, and returns the first error.
 pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
     with_run(project, run, |archive, run| {
+        // A reproduction is a check, which must not look like a new result.
+        if run.record.context.reproduction.is_some() {
+            return Ok(());
+        }
         let sinks = SinkKind::ALL.map(|kind| match kind {
             SinkKind::Notifier
                 if !notifier::should_notify(run.record.status, &run.record.context) =>

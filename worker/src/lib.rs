@@ -12,7 +12,7 @@ pub mod mutexes;
 pub mod parent_processes;
 pub mod path_locks;
 pub mod reexec;
-mod remove_dir;
+pub mod remove_dir;
 pub mod resources;
 pub mod run_as;
 pub mod stages;

@@ -1,113 +1,180 @@
-//! `dagmar reproduce`: runs an old run again with its recorded code, and compares all results.
+//! `dagmar reproduce`: runs past runs again on their recorded inputs, and compares all results.
 
-use std::io::Write;
-use std::sync::Arc;
+use std::path::PathBuf;
 
-use clap::Args;
-use dagmar_api::{ReproduceRequest, new_request_id};
-use dagmar_common::ids::check_run_id;
-use dagmar_common::record::artifacts::NoListings;
-use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, Outputs};
-use dagmar_common::record::display;
-use dagmar_common::step_path::format_step_path;
-use dagmar_runs::diff;
+use clap::{Args, ValueEnum};
+use dagmar_api::{ReproduceRequest, ReproducedCode, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::RunStatus;
+use dagmar_proto::v1::{GetReproductionReportResponse as Report, ReproductionVerdict};
 use dagmar_submission::run_names;
+use dagmar_submission::source::Overrides;
 
 use crate::exit::Exit;
-use crate::failure::CommandResult;
+use crate::failure::{CommandResult, Failure};
 use crate::follow::{self, FollowOptions, Verbosity};
-use crate::render::diff::{line, values};
-use crate::render::text::escaped;
-use crate::session::{Session, stdout};
+use crate::render::{error, reproduction};
+use crate::session::{Session, print_json, print_lines};
+use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct ReproduceArguments {
-    /// Finished run to reproduce: an ID, a unique prefix, @latest or @failed
-    #[arg(add = crate::completion::runs())]
-    pub run: String,
+    /// Finished run to reproduce: an ID, a unique prefix, @latest or @failed. --with-changes takes
+    /// several
+    #[arg(value_name = "RUN", required_unless_present = "last", add = crate::completion::runs())]
+    pub runs: Vec<String>,
+    /// Try the working tree on the inputs of the runs. Only affected steps with `cache: true` run
+    #[arg(long)]
+    pub with_changes: bool,
+    /// Try the working tree on the last N successful runs of this project. Implies --with-changes
+    #[arg(long, value_name = "N", conflicts_with = "runs", value_parser = clap::value_parser!(u16).range(1..))]
+    pub last: Option<u16>,
+    /// With --last: only runs of this pipeline, such as etl or etl.yaml
+    #[arg(long, value_name = "NAME", requires = "last")]
+    pub pipeline: Option<String>,
+    /// With changes: the pipeline file to try [default: that of each run]
+    #[arg(long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// With changes: set a parameter instead of using its recorded value. Can be repeated
+    #[arg(short = 'p', long = "param", value_name = "NAME=VALUE")]
+    pub param: Vec<String>,
+    /// With changes: take the project files that match from each run instead of the working tree.
+    /// Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub recorded_input: Vec<String>,
+    /// Also run steps with `idempotent: false`, instead of keeping their recorded results
+    #[arg(long, conflicts_with_all = ["with_changes", "last"])]
+    pub run_non_idempotent: bool,
     /// ID of the new run [default: generated]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", conflicts_with = "last")]
     pub run_id: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = ReportFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: ReportFormat,
     /// Print every output, not only those that differ
     #[arg(short, long)]
     pub verbose: bool,
 }
 
-/// Exits with 0 if all results are the same, and with 1 otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ReportFormat {
+    /// Human-readable text
+    Table,
+    /// Machine-readable JSON
+    Json,
+    /// A comment for a pull request
+    Markdown,
+}
+
+impl ReproduceArguments {
+    fn has_changes(&self) -> bool {
+        self.with_changes || self.last.is_some()
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        let needs_changes = self.runs.len() > 1
+            || self.file.is_some()
+            || !self.param.is_empty()
+            || !self.recorded_input.is_empty();
+        if needs_changes && !self.has_changes() {
+            let message = "several runs, --file, -p and --recorded-input require --with-changes";
+            return Err(Error::new(Code::Usage, message)
+                .with_help("dagmar reproduce RUN    repeats one run as it was recorded"));
+        }
+        if self.runs.len() > 1 && self.run_id.is_some() {
+            return Err(Error::new(Code::Usage, "--run-id cannot name several runs")
+                .with_help("omit --run-id"));
+        }
+        Ok(())
+    }
+}
+
+/// The exit code is that of the worst verdict.
 pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResult {
-    let original = session.resolve_run("reproduce", &arguments.run)?;
+    arguments.check()?;
+    let mut reports = Vec::new();
+    for original in originals(session, arguments)? {
+        let report = match reproduce(session, arguments, &original) {
+            Ok(Some(report)) => report,
+            Ok(None) => return Ok(Exit::Cancelled),
+            Err(Failure::Error(refusal)) if refusal.code == Code::FilesMissing => {
+                error::lines(&refusal, &session.err).iter().for_each(|line| session.hint(line));
+                reproduction::refused(&original, &refusal)
+            }
+            Err(failure) => return Err(failure),
+        };
+        if arguments.output == ReportFormat::Table {
+            print_lines(reproduction::lines(&report, arguments.has_changes(), arguments.verbose))?;
+        }
+        reports.push(report);
+    }
+    match (arguments.output, &reports[..]) {
+        (ReportFormat::Table, [_]) => {}
+        (ReportFormat::Table, _) => print_lines([reproduction::summary(&reports)])?,
+        (ReportFormat::Json, [report]) if !arguments.has_changes() => {
+            print_json(&reproduction::json(report))?
+        }
+        (ReportFormat::Json, _) => print_json(&reports.iter().map(reproduction::json).collect())?,
+        (ReportFormat::Markdown, _) => print_lines(reproduction::markdown(&reports))?,
+    }
+    let has = |verdict| reports.iter().any(|report| report.verdict() == verdict);
+    Ok(if has(ReproductionVerdict::Different) {
+        Exit::Failed
+    } else if has(ReproductionVerdict::NotVerified) {
+        Exit::NotVerified
+    } else {
+        Exit::Success
+    })
+}
+
+fn originals(session: &Session, arguments: &ReproduceArguments) -> Result<Vec<RunId>, Error> {
+    let Some(count) = arguments.last else {
+        return arguments.runs.iter().map(|run| session.resolve_run("reproduce", run)).collect();
+    };
+    let runs =
+        session.submission_builder().last_runs(count.into(), arguments.pipeline.as_deref())?;
+    if runs.is_empty() {
+        return Err(Error::new(Code::NotFound, "this project has no successful run to try")
+            .with_help("dagmar ls --all"));
+    }
+    Ok(runs)
+}
+
+/// None if the new run was cancelled.
+fn reproduce(
+    session: &Session,
+    arguments: &ReproduceArguments,
+    original: &RunId,
+) -> Result<Option<Report>, Failure> {
+    let code = if arguments.has_changes() {
+        let record = session.service.run_log(original)?.record;
+        let locate = |file| source::locate(session, "reproduce --with-changes --file", Some(file));
+        let file = arguments.file.as_deref().map(locate).transpose()?;
+        let overrides = Overrides { parameters: arguments.param.clone(), ..Overrides::default() };
+        let submission = session.submission_builder().with_inputs_of(&record, file, overrides)?;
+        let recorded_inputs = arguments.recorded_input.clone();
+        ReproducedCode::Changed { submission: Box::new(submission), recorded_inputs }
+    } else {
+        ReproducedCode::Recorded { runs_non_idempotent: arguments.run_non_idempotent }
+    };
     let request = ReproduceRequest {
         request: new_request_id()?,
         original: original.clone(),
         run: arguments.run_id.as_deref().map_or_else(|| Ok(run_names::generate()), check_run_id)?,
         is_id_generated: arguments.run_id.is_none(),
+        code,
         submitter: None,
     };
-    let follow_options = FollowOptions::new(Verbosity::Normal);
-    let started = session.service.reproduce(request, follow_options.start_mode())?;
+    let mode = FollowOptions::new(Verbosity::Normal).start_mode();
+    let started = session.service.reproduce(request, mode)?;
     let run = started.run.clone();
-    session.hint(&format!("{run}  reproducing {original}"));
+    let verb = if arguments.has_changes() { "trying the changes on" } else { "reproducing" };
+    session.hint(&format!("{run}  {verb} {original}"));
     follow::report_start(session, &started);
-    follow::to_end(session, started, follow_options)?;
-
-    let side = |run| diff::load_side(session.service.run_log(run)?);
-    let sides = [side(&original)?, side(&run)?];
-    let steps = diff::outputs(&*session.service, &sides)?;
-    if steps.iter().all(|(_, with_state)| with_state.len() == 1) {
-        session.hint("only step states are compared because no step has outputs or artifacts");
+    if follow::on_stderr(session, started)? == RunStatus::Cancelled {
+        return Ok(None);
     }
-    for difference in compare::compare(&sides[0], &sides[1], &NoListings)?.environment {
-        if difference.name.starts_with(compare::IMAGE_PREFIX) {
-            session.hint(&format!("environment changed:{}", line(&diff::to_message(difference))));
-        }
-    }
-    print_comparison(&sides, steps, arguments.verbose)
-}
-
-fn print_comparison(
-    [original, other]: &[ComparedRun; 2],
-    steps: Vec<(Arc<str>, Outputs)>,
-    is_verbose: bool,
-) -> CommandResult {
-    let (mut first, mut same, mut varying): (Option<Arc<str>>, u64, u64) = (None, 0, 0);
-    let mut out = stdout();
-    for (path, outputs) in steps {
-        for (name, output) in outputs {
-            let verdict = match output {
-                OutputComparison::Same => {
-                    same += 1;
-                    is_verbose.then(|| "identical".to_owned())
-                }
-                OutputComparison::Varies => {
-                    varying += 1;
-                    is_verbose.then(|| "not compared: expected to vary".to_owned())
-                }
-                OutputComparison::Different(texts) => {
-                    first.get_or_insert_with(|| path.clone());
-                    Some(format!("different: {}", values(texts.each_ref())))
-                }
-            };
-            if let Some(verdict) = verdict {
-                writeln!(out, "{}  {}  {verdict}", format_step_path(&path), escaped(&name))?;
-            }
-        }
-    }
-    let names = format!("{} and {}", original.record.run_id, other.record.run_id);
-    let varying = match varying {
-        0 => String::new(),
-        count => format!("; {} not compared", display::format_count(count, "output")),
-    };
-    match &first {
-        None => writeln!(out, "{names} have the same results{varying}")?,
-        Some(path) => {
-            let same = display::format_count(same, "output");
-            writeln!(
-                out,
-                "{names} first differ in {}; {same} identical{varying}",
-                format_step_path(path)
-            )?;
-        }
-    }
-    out.flush()?;
-    Ok(if first.is_none() { Exit::Success } else { Exit::Failed })
+    Ok(Some(session.service.reproduction_report(&run)?))
 }

@@ -14,6 +14,7 @@ pub mod metrics;
 pub mod plan;
 pub mod progress;
 pub mod queue;
+pub mod reproduction;
 pub mod runs;
 pub mod schedules;
 pub mod screen;

@@ -35,7 +35,7 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 pub use local_worker::LocalWorker;
 pub use notices::{DataProgress, NoticeLevel, Notices};
-pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
+pub use retry::{ReproduceRequest, ReproducedCode, RetryRequest, RetrySource};
 pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
 pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};
@@ -58,8 +58,11 @@ pub trait RunService: RunAccess {
     /// at once, and the response has no plan.
     fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<StartedRun, Error>;
 
-    /// Starts a new run with the recorded pipeline, code and images of an ended one.
+    /// Starts a new run with the recorded inputs of an ended one, and its recorded or a newer code.
     fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<StartedRun, Error>;
+
+    /// Compares an ended run that [`Self::reproduce`] has started with its original.
+    fn reproduction_report(&self, run: &RunId) -> Result<v1::GetReproductionReportResponse, Error>;
 
     /// Returns which steps [`Self::submit`] would run, with the valid results of `use_cached`.
     fn plan_run(

@@ -23,9 +23,9 @@ pub struct RetryRequest {
 pub enum RetrySource {
     /// Those of the caller's working tree. The id and the tag remain the run's.
     Current(Box<Submission>),
-    /// The recorded ones. A run without a code snapshot uses the files that are there.
+    /// The recorded ones. A run that ran in this working tree uses the files that are there.
     Recorded,
-    /// The recorded ones. A run without a code snapshot is rejected if its files have changed.
+    /// The recorded ones. A run that ran in place continues in a fresh directory.
     Original,
 }
 
@@ -46,6 +46,23 @@ pub struct ReproduceRequest {
     pub run: RunId,
     /// Whether `run` gets a suffix if it is taken.
     pub is_id_generated: bool,
+    pub code: ReproducedCode,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,
+}
+
+/// The pipeline and the code of a reproduction.
+#[derive(Clone, Debug)]
+pub enum ReproducedCode {
+    Recorded {
+        /// Whether steps with `idempotent: false` run, instead of keeping their results.
+        runs_non_idempotent: bool,
+    },
+    /// Newer ones. Only affected steps with `cache: true` run.
+    Changed {
+        /// It has the parameters of the original.
+        submission: Box<Submission>,
+        /// Patterns of the project files that are taken from the original.
+        recorded_inputs: Vec<String>,
+    },
 }

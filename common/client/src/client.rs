@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
-    ApprovalRequest, JsonChunks, LocalWorker, Notices, ReproduceRequest, ResultReuse, RetryRequest,
-    RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
+    ApprovalRequest, JsonChunks, LocalWorker, Notices, ReproduceRequest, ReproducedCode,
+    ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun,
+    SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -398,7 +399,18 @@ impl RunService for Client {
     }
 
     fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
+        let (run_non_idempotent, changes, recorded_inputs) = match request.code {
+            ReproducedCode::Recorded { runs_non_idempotent } => {
+                (runs_non_idempotent, None, Vec::new())
+            }
+            ReproducedCode::Changed { submission, recorded_inputs } => {
+                (false, Some(submit_request(*submission)), recorded_inputs)
+            }
+        };
         let request = v1::ReproduceRunRequest {
+            run_non_idempotent,
+            changes,
+            recorded_inputs,
             request_id: request_id_bytes(request.request),
             original_run_id: request.original.to_string(),
             run_id: request.run.to_string(),
@@ -409,6 +421,11 @@ impl RunService for Client {
                 rpc.reproduce_run(request).await
             })?;
         Ok(StartedRun { warnings, ..StartedRun::detached(RunId::new(&run_id)) })
+    }
+
+    fn reproduction_report(&self, run: &RunId) -> Result<v1::GetReproductionReportResponse, Error> {
+        let request = v1::GetReproductionReportRequest { run_id: run.to_string() };
+        self.analyze(request, async |mut rpc, request| rpc.get_reproduction_report(request).await)
     }
 
     fn plan_run(

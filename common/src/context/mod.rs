@@ -105,6 +105,10 @@ impl RunContext {
         }
         let original = self.original_run_id.as_deref();
         require("original_run_id", original.is_none_or(|run| check_run_id(run).is_ok()))?;
+        if let Some(Reproduction { original_run_id, recorded_results, .. }) = &self.reproduction {
+            let is_valid = check_run_id(original_run_id).is_ok() && recorded_results.is_some();
+            require("reproduction", is_valid)?;
+        }
         for replaced in &self.replaced_snapshots {
             require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
         }

@@ -233,6 +233,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
             ttl_micros: cache.ttl.map(|ttl| ttl.0),
         }),
         varies: task.varies.clone(),
+        replay: task.replay.map(super::Replay::to_wire),
         keep: task.keep.clone(),
         trace: task.trace,
     }
@@ -381,6 +382,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             ttl: cache.ttl_micros.map(Span),
         }),
         varies: message.varies,
+        replay: message.replay.map(super::Replay::from_wire).transpose()?,
         keep: message.keep,
         trace: message.trace,
     })

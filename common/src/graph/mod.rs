@@ -19,6 +19,7 @@ mod path;
 mod placement;
 mod propagate;
 mod rank;
+mod replay;
 mod required_level;
 mod secrets;
 mod section;
@@ -50,6 +51,7 @@ pub use placement::{
     parse_thousandths,
 };
 pub use propagate::propagate_between_tasks;
+pub use replay::{Replay, ReplayMode};
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use task::{

@@ -36,6 +36,8 @@ pub struct Task {
     pub varies: Vec<String>,
     /// Patterns of checkpoint files, which the next attempt starts with.
     pub keep: Vec<String>,
+    /// Only in a reproduction.
+    pub replay: Option<super::Replay>,
 }
 
 /// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
@@ -61,6 +63,7 @@ impl Default for Task {
             trace: false,
             varies: Vec::new(),
             keep: Vec::new(),
+            replay: None,
         }
     }
 }

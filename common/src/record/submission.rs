@@ -35,6 +35,7 @@ impl Submission {
     pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
         (context.submitter, context.first_submitter, context.schedule) = (None, None, None);
+        (context.fresh_directory, context.reproduction) = (None, None);
         context.clear_snapshot_overrides();
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);

@@ -18,6 +18,7 @@ pub mod log_segments;
 pub mod prerelease;
 pub mod references;
 pub mod regular_file;
+pub mod replay;
 mod result_cache;
 mod shared_store;
 mod store_errors;

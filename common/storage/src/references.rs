@@ -13,6 +13,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::value::Value;
 
+use crate::replay::RecordedResults;
 use crate::trace::Trace;
 use crate::{BlobSource, tree};
 
@@ -130,6 +131,15 @@ impl<'a> References<'a> {
                 .into_iter()
                 .chain(trace.input_files)
                 .try_for_each(|it| self.tree(it))
+        }))
+    }
+
+    /// Visits the results that a reproduction replays.
+    pub fn recorded_results(&mut self, blob: Digest) -> Result<(), Error> {
+        (self.visit)(BlobUse::Whole(blob));
+        ignore_unreachable(RecordedResults::load(self.source, blob).and_then(|results| {
+            let mut outputs = results.steps.values().flat_map(|step| &step.outputs);
+            outputs.try_for_each(|output| self.value(&output.key, &output.value))
         }))
     }
 

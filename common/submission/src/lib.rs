@@ -19,6 +19,7 @@ pub mod git;
 mod in_place;
 pub mod pipeline_files;
 mod project_dir;
+mod reproduce;
 mod retry;
 pub mod run_names;
 pub mod single_step;

@@ -80,7 +80,7 @@ impl SubmissionBuilder<'_> {
                 return Err(Error::new(Code::Usage, message).with_help(help).into());
             }
             self.notices.info(message);
-            Ok(RetrySource::Recorded)
+            Ok(RetrySource::Original)
         };
         if let Some(owner) = self.other_owner(context)? {
             let help = format!("dagmar run FILE --use-cached {run}    starts your own run");

@@ -45,6 +45,11 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// See [`RunService::upload`](dagmar_api::RunService::upload).
     fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error>;
 
+    /// Stores blobs that an operation has made, such as listings, and returns when they are durable.
+    fn store_blobs(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.upload(&|_| {}, write)
+    }
+
     /// The directory in which steps without a code snapshot run.
     fn working_tree(&self) -> Option<&dyn WorkingTree> {
         None

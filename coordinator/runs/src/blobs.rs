@@ -77,6 +77,7 @@ pub fn follow_submission(
 }
 
 fn follow_snapshots(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
+    crate::reproduce::follow(references, context)?;
     code_snapshots::all_snapshots(context).into_iter().try_for_each(|root| references.tree(root))
 }
 

@@ -56,6 +56,10 @@ impl<B: RunBackend> RunService for Runs<B> {
         reproduce::reproduce(&self.0, request, mode)
     }
 
+    fn reproduction_report(&self, run: &RunId) -> Result<v1::GetReproductionReportResponse, Error> {
+        reproduce::report(self, run)
+    }
+
     fn plan_run(
         &self,
         submission: Submission,

@@ -48,6 +48,7 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/PlanRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/RemoveRuns", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/CollectGarbage", Roles(OPERATORS)),
+    ("/dagmar.v1.RunService/GetReproductionReport", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/DiffRuns", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ListArtifacts", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetArtifact", Roles(VIEWERS)),

@@ -72,7 +72,7 @@ impl Announcer {
         let context = if notifier::should_notify(summary.status, &context) {
             context
         } else {
-            RunContext::default()
+            RunContext { notifier: None, ..context }
         };
         let notifiers = self.run_sinks.notifiers(&summary.run_id, &context);
         if notifiers.is_empty() {

@@ -46,6 +46,9 @@ impl RunSinks {
 
     /// The notifier of a run with this context, and that of the coordinator.
     pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination> {
+        if context.reproduction.is_some() {
+            return Vec::new();
+        }
         let of_run = self.select(SinkKind::Notifier, run, context);
         of_run.into_iter().chain(self.destinations.default_notifier()).collect()
     }
@@ -82,6 +85,10 @@ impl RunSinks {
 
     /// Sends an archived run to its sinks. Its notifier was served before the archive existed.
     pub fn deliver(&self, history: &RunHistory, record: &RunRecord) {
+        // A reproduction is a check, which must not look like a new result.
+        if record.context.reproduction.is_some() {
+            return;
+        }
         let run = &record.run_id;
         let kinds = SinkKind::ALL.into_iter().filter(|kind| *kind != SinkKind::Notifier);
         for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {

@@ -24,6 +24,7 @@ use dagmar_proto::convert::{
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
+use dagmar_storage::upload::{self, WriteBlobs};
 use dagmar_storage::{
     BLOB_RETENTION, BlobSource, BlobStore, ResultCache, SharedStore, files, is_valid_entry_name,
 };
@@ -96,6 +97,18 @@ impl ClusterBlobs {
     /// Reads a blob. Call it outside the async runtime.
     pub fn read(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         self.with_local(blob, BlobStore::content)
+    }
+
+    /// Stores blobs that this coordinator has made. Call it outside the async runtime.
+    pub fn store_own(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
+        let Some(shared) = &self.shared else {
+            return upload::into_store(&self.store, &|_| {}, write);
+        };
+        // The coordinator's own store is a cache, which could evict them before they are sent.
+        let temp = files::private_temp_dir()?;
+        let staged = BlobStore::open(temp.path())?;
+        upload::into_store(&staged, &|_| {}, write)?;
+        self.runtime.block_on(shared.store.upload(&staged, &staged.list()?)).map(drop)
     }
 
     /// Opens a blob. Call it outside the async runtime.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dagmar_api::{
-    ApprovalRequest, ReproduceRequest, ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog,
-    RunService, StartMode, StartedRun, SubmitRequest,
+    ApprovalRequest, ReproduceRequest, ReproducedCode, ResultReuse, RetryRequest, RetrySource,
+    RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -415,20 +415,38 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::ReproduceRunRequest>,
     ) -> Result<Response<v1::ReproduceRunResponse>, Status> {
-        let submitter = Some(Caller::of(request.extensions()).submitter());
+        let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
-        let request = ReproduceRequest {
-            request: request_id(&request.request_id).map_err(malformed_status)?,
-            original: parse_run_id(&request.original_run_id)?,
-            run: parse_run_id(&request.run_id)?,
-            is_id_generated: request.run_id_generated,
-            submitter,
-        };
+        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let (original, run) =
+            (parse_run_id(&request.original_run_id)?, parse_run_id(&request.run_id)?);
         let reproduce = move |runs: &dyn RunService| {
+            let v1::ReproduceRunRequest { request_id, changes, recorded_inputs, .. } = request;
+            let code = match changes {
+                Some(changes) => {
+                    let changes = v1::SubmitRunRequest { request_id, ..changes };
+                    let submission = Box::new(validate_submission(changes, submitter.clone())?);
+                    ReproducedCode::Changed { submission, recorded_inputs }
+                }
+                None => {
+                    ReproducedCode::Recorded { runs_non_idempotent: request.run_non_idempotent }
+                }
+            };
+            let (is_id_generated, submitter) = (request.run_id_generated, Some(submitter));
+            let request =
+                ReproduceRequest { request: id, original, run, is_id_generated, code, submitter };
             let StartedRun { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
             Ok(v1::ReproduceRunResponse { run_id: run.to_string(), warnings })
         };
         self.blocking(reproduce).await.map(Response::new)
+    }
+
+    async fn get_reproduction_report(
+        &self,
+        request: Request<v1::GetReproductionReportRequest>,
+    ) -> Result<Response<v1::GetReproductionReportResponse>, Status> {
+        let run = parse_run_id(&request.get_ref().run_id)?;
+        self.analyze(move |runs| runs.reproduction_report(&run)).await
     }
 
     async fn explain_run(

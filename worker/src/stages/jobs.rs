@@ -1,5 +1,6 @@
 //! The jobs of the stages, and the loop of the threads that run them.
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,7 +97,10 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
         }
         Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => {
-            let prepared = workspaces.prepare(&start);
+            let prepared = match workspaces.prepare_or_replay(&start) {
+                ControlFlow::Break(outcome) => return Some(JobResult::CacheHit(outcome)),
+                ControlFlow::Continue(prepared) => prepared,
+            };
             if let Ok(workspace) = &prepared
                 && let Some(outcome) = workspaces
                     .cached_outcome(&start, workspace.as_ref().map(|result| &*result.path))

@@ -17,6 +17,7 @@ mod jobs;
 mod large_values;
 mod matches;
 mod project_copy;
+mod replay;
 mod result_cache;
 mod returned_data;
 mod shared_inputs;

@@ -79,6 +79,7 @@ pub struct Workspaces {
     /// The limit of the local store, if it is a cache.
     pub(super) cache_bytes_max: u64,
     pub(super) min_free_bytes: Option<u64>,
+    pub(super) replays: super::replay::Replays,
     pub(super) buckets: BucketReader,
     fetches: Fetches,
     pub(super) results: CacheState,
@@ -112,6 +113,7 @@ impl Workspaces {
             remote: None,
             cache_bytes_max: settings.cache_bytes_max,
             min_free_bytes: settings.min_free_bytes,
+            replays: Default::default(),
             buckets: BucketReader::new(settings.allowed_inputs),
             fetches: Fetches::default(),
             results: CacheState::default(),

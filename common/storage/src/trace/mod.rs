@@ -235,13 +235,13 @@ impl fmt::Display for Doubt {
     }
 }
 
-fn seal(kind: EnvelopeKind, value: &impl Encode) -> Vec<u8> {
+pub(crate) fn seal(kind: EnvelopeKind, value: &impl Encode) -> Vec<u8> {
     let mut body = Vec::new();
     encoding::encode_into(value, &mut body);
     envelope::seal(kind, VERSION, &body)
 }
 
-fn load<T>(source: &dyn BlobSource, kind: EnvelopeKind, blob: Digest) -> Result<T, Error>
+pub(crate) fn load<T>(source: &dyn BlobSource, kind: EnvelopeKind, blob: Digest) -> Result<T, Error>
 where
     T: for<'a> bincode::BorrowDecode<'a, ()>,
 {

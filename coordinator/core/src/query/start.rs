@@ -35,6 +35,11 @@ impl State {
         };
         let context = &run.context.fields;
         let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
+        // Here and not in the graph, so that it also applies to generated steps.
+        let task = match &context.reproduction {
+            Some(reproduction) => Arc::new(task.in_reproduction(reproduction)),
+            None => task,
+        };
         Some(StartTrial {
             fence,
             name: TrialName {

@@ -23,7 +23,7 @@ use plan::Listing;
 
 use crate::archive::Archive;
 use crate::inputs::InputFiles;
-use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots, diff};
+use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots, diff, reproduce};
 
 const LISTED_FILES_MAX: usize = 10;
 
@@ -40,9 +40,13 @@ pub fn retry(
             NextGeneration::plan(backend, draft, request.clone()).map(drop)
         })?,
     };
-    let next = NextGeneration::plan(backend, &archive, request)?;
+    let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
-    if let Some(tree) = backend.working_tree() {
+    let mut warnings = Vec::new();
+    if next.submission.context.fresh_directory.is_some() {
+        warnings =
+            reproduce::restore_for_retry(backend, &archive, &next.plan, &mut next.submission)?;
+    } else if let Some(tree) = backend.working_tree() {
         tree.restore(&archive, &next.submission, &next.plan)?;
     }
     let import = ImportedSteps {
@@ -51,7 +55,10 @@ pub fn retry(
         inputs_verified: next.scope == InvalidationScope::DefinitionsAndInputs,
     };
     match backend.start(RunLaunch { submission: next.submission, import: Some(import) }, mode) {
-        Ok(started) => Ok(StartedRun { plan: Some(summary), ..started }),
+        Ok(started) => {
+            warnings.extend(started.warnings);
+            Ok(StartedRun { plan: Some(summary), warnings, ..started })
+        }
         Err(error) if error.code == Code::RunIdTaken => {
             Err(Error::new(Code::StillRunning, format!("{run} is already being retried"))
                 .with_help(format!("dagmar wait {run}")))
@@ -86,6 +93,7 @@ impl NextGeneration {
     ) -> Result<Self, Error> {
         let RetryRequest { request, run, selection, source, keep_successful, submitter } = request;
         let record = &archive.manifest.record;
+        reproduce::check_not_reproduction(record)?;
         let is_original = matches!(source, RetrySource::Original);
         let (mut submission, scope) = match source {
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
@@ -95,7 +103,7 @@ impl NextGeneration {
             RetrySource::Recorded | RetrySource::Original => {
                 let mut recorded =
                     Submission::from_record(record.clone(), archive.graph()?, request);
-                code_snapshots::use_recorded(backend, &run, &mut recorded.context)?;
+                reproduce::use_recorded_code(backend, &run, &mut recorded.context, is_original)?;
                 recorded.context.code_identities.clear();
                 (recorded, InvalidationScope::Definitions)
             }
@@ -106,10 +114,6 @@ impl NextGeneration {
         inherit(&mut submission.context, record);
 
         let changed_files = changed_files(backend, archive, &submission.context)?;
-        if is_original && submission.context.code_snapshot.is_none() && !changed_files.is_empty() {
-            return Err(no_original_code_error(&submission.run, &changed_files));
-        }
-
         let (recorded, mut graph) =
             (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
         if recorded.sections.len() > graph.sections.len() {
@@ -133,7 +137,8 @@ impl NextGeneration {
             return Err(plan::retry_error(record, RetryError::NothingToRun));
         }
         plan::check_results_exist(backend, &submission.run, &plan)?;
-        if let Some(tree) = backend.working_tree() {
+        let is_fresh = submission.context.fresh_directory.is_some();
+        if let Some(tree) = backend.working_tree().filter(|_| !is_fresh) {
             tree.check_restore(archive, &submission, &plan)?;
         }
         let generation = record.generation + 1;
@@ -176,7 +181,9 @@ fn changed_files(
 ) -> Result<Vec<Difference>, Error> {
     let last = &archive.manifest.record.context;
     let recorded = last.code_snapshot.or(last.in_place_snapshot);
-    if next.code_snapshot.is_some() && next.code_snapshot == recorded {
+    if next.fresh_directory.is_some()
+        || next.code_snapshot.is_some() && next.code_snapshot == recorded
+    {
         return Ok(Vec::new());
     }
     InputFiles::of_backend(backend)?.changed_since(archive.run_log()?, next.code_snapshot)
@@ -247,17 +254,4 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
 pub fn not_ended_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} has not ended yet"))
         .with_help(format!("dagmar wait {run}"))
-}
-
-fn no_original_code_error(run: &RunId, changed: &[Difference]) -> Error {
-    let message = format!("{run} has no code snapshot, and its files have changed");
-    let error = Error::new(Code::FilesMissing, message);
-    let details = changed
-        .iter()
-        .take(LISTED_FILES_MAX)
-        .map(|difference| format!("changed: {}", difference.name));
-    details
-        .fold(error, Error::with_detail)
-        .with_help(format!("dagmar retry {run}    uses the current files"))
-        .with_help("dagmar run --isolated    starts a new run with a code snapshot")
 }

@@ -55,6 +55,7 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/GetLineage             .vsoa..
 /dagmar.v1.RunService/GetMetrics             .vsoa..
 /dagmar.v1.RunService/GetProgress            .vsoa..
+/dagmar.v1.RunService/GetReproductionReport  .vsoa..
 /dagmar.v1.RunService/GetRun                 .vsoa..
 /dagmar.v1.RunService/GetRunLog              .vsoa..
 /dagmar.v1.RunService/ListArtifacts          .vsoa..

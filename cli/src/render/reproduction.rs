@@ -1,0 +1,216 @@
+//! The reports of `reproduce` as text, JSON and Markdown.
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::display::format_count;
+use dagmar_proto::v1::{
+    GetReproductionReportResponse as Report, ReproducedOutput, ReproducedOutputResult,
+    ReproductionCaveat, ReproductionVerdict,
+};
+use serde_json::{Value as Json, json};
+
+use super::text::{escaped, truncate};
+
+/// How many rows of each kind a run gets in Markdown, since a comment has a size limit.
+const MARKDOWN_ROWS_MAX: usize = 20;
+
+const VALUE_WIDTH_MAX: usize = 60;
+
+/// The report about a run that could not start again.
+pub fn refused(original: &RunId, error: &Error) -> Report {
+    let caveat = ReproductionCaveat {
+        step: String::new(),
+        kind: "not_started".to_owned(),
+        message: error.message.clone(),
+        prevents_verification: true,
+    };
+    Report {
+        original_run_id: original.to_string(),
+        verdict: ReproductionVerdict::NotVerified.into(),
+        caveats: vec![caveat],
+        ..Report::default()
+    }
+}
+
+pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    for output in &report.outputs {
+        let result = match output.result() {
+            ReproducedOutputResult::Different => {
+                format!("different: {}", values(output).join(" → "))
+            }
+            _ if !is_verbose => continue,
+            ReproducedOutputResult::Varies => "not compared: expected to vary".to_owned(),
+            _ => "identical".to_owned(),
+        };
+        lines.push(format!("{}  {}  {result}", escaped(&output.step), escaped(&output.name)));
+    }
+    for caveat in &report.caveats {
+        let label = if caveat.prevents_verification { "not verified" } else { "note" };
+        let line = format!("{}  {label}: {}", escaped(&caveat.step), escaped(&caveat.message));
+        lines.push(line.trim_start().to_owned());
+    }
+    let Report { original_run_id: original, run_id: run, .. } = report;
+    let mut conclusion = match (report.verdict(), differences(report).next()) {
+        (ReproductionVerdict::Same, _) => format!("{original} and {run} have the same results"),
+        (_, Some(first)) => format!(
+            "{original} and {run} first differ in {}; {} identical",
+            escaped(&first.step),
+            format_count(report.same_count, "output")
+        ),
+        (_, None) => {
+            format!(
+                "{original} is not verified; {} identical",
+                format_count(report.same_count, "output")
+            )
+        }
+    };
+    if report.varying_count > 0 {
+        conclusion += &format!("; {} not compared", format_count(report.varying_count, "output"));
+    }
+    if has_changes {
+        conclusion += &format!("; {}", step_counts(report));
+    }
+    lines.push(conclusion);
+    lines
+}
+
+/// `3 runs: 1 different, 2 same, 0 not verified`
+pub fn summary(reports: &[Report]) -> String {
+    let count = |verdict| reports.iter().filter(|report| report.verdict() == verdict).count();
+    let verdicts = [
+        ReproductionVerdict::Different,
+        ReproductionVerdict::Same,
+        ReproductionVerdict::NotVerified,
+    ];
+    let counts = verdicts.map(|verdict| format!("{} {}", count(verdict), verdict_label(verdict)));
+    format!("{}: {}", format_count(reports.len() as u64, "run"), counts.join(", "))
+}
+
+pub fn json(report: &Report) -> Json {
+    let outputs = report.outputs.iter().map(|output| {
+        let result = match output.result() {
+            ReproducedOutputResult::Different => "different",
+            ReproducedOutputResult::Varies => "varies",
+            _ => "same",
+        };
+        let ReproducedOutput { step, name, original, reproduced, .. } = output;
+        json!({ "step": step, "name": name, "result": result, "original": original, "reproduced": reproduced })
+    });
+    let caveats = report.caveats.iter().map(|caveat| {
+        let ReproductionCaveat { step, kind, message, prevents_verification } = caveat;
+        json!({ "step": step, "kind": kind, "message": message, "prevents_verification": prevents_verification })
+    });
+    json!({
+        "run_id": Some(&report.run_id).filter(|run| !run.is_empty()),
+        "original_run_id": report.original_run_id,
+        "verdict": verdict_label(report.verdict()).replace(' ', "_"),
+        "outputs": outputs.collect::<Vec<_>>(),
+        "same_count": report.same_count,
+        "different_count": report.different_count,
+        "varying_count": report.varying_count,
+        "caveats": caveats.collect::<Vec<_>>(),
+        "executed_count": report.executed_count,
+        "replayed_count": report.replayed_count,
+        "changed_files": report.changed_files,
+    })
+}
+
+pub fn markdown(reports: &[Report]) -> Vec<String> {
+    let mut lines = vec![format!("### Results on {}", summary(reports)), String::new()];
+    lines.extend(
+        ["| Run | Verdict | Changed outputs | Steps |", "|---|---|---|---|"].map(str::to_owned),
+    );
+    for report in reports {
+        let (run, verdict) = (code(&report.original_run_id), verdict_label(report.verdict()));
+        lines.push(format!(
+            "| {run} | {verdict} | {} | {} |",
+            report.different_count,
+            step_counts(report)
+        ));
+    }
+    for report in reports.iter().filter(|report| report.verdict() != ReproductionVerdict::Same) {
+        lines.extend([String::new(), format!("#### {}", code(&report.original_run_id))]);
+        if report.different_count > 0 {
+            lines.extend(
+                ["", "| Step | Output | Before | After |", "|---|---|---|---|"].map(str::to_owned),
+            );
+            for output in differences(report).take(MARKDOWN_ROWS_MAX) {
+                let [before, after] = values(output).map(|value| code(&value));
+                lines.push(format!(
+                    "| {} | {} | {before} | {after} |",
+                    code(&output.step),
+                    code(&output.name)
+                ));
+            }
+            if let more @ 1.. = report.different_count.saturating_sub(MARKDOWN_ROWS_MAX as u64) {
+                lines.push(format!("| | and {more} more | | |"));
+            }
+        }
+        let caveats: Vec<_> = report.caveats.iter().filter(|it| it.prevents_verification).collect();
+        if !caveats.is_empty() {
+            lines.extend(["", "Not verified:", ""].map(str::to_owned));
+        }
+        for caveat in caveats.iter().take(MARKDOWN_ROWS_MAX) {
+            let step =
+                if caveat.step.is_empty() { String::new() } else { code(&caveat.step) + " " };
+            lines.push(format!("- {step}{}", plain(&caveat.message)));
+        }
+        if let more @ 1.. = caveats.len().saturating_sub(MARKDOWN_ROWS_MAX) {
+            lines.push(format!("- and {more} more"));
+        }
+    }
+    lines
+}
+
+fn differences(report: &Report) -> impl Iterator<Item = &ReproducedOutput> {
+    report.outputs.iter().filter(|output| output.result() == ReproducedOutputResult::Different)
+}
+
+fn values(output: &ReproducedOutput) -> [String; 2] {
+    [&output.original, &output.reproduced].map(|value| match value {
+        None => "none".to_owned(),
+        Some(value) => truncate(&escaped(value.trim_end()), VALUE_WIDTH_MAX),
+    })
+}
+
+fn step_counts(report: &Report) -> String {
+    format!("{} ran, {} kept", format_count(report.executed_count, "step"), report.replayed_count)
+}
+
+fn verdict_label(verdict: ReproductionVerdict) -> &'static str {
+    match verdict {
+        ReproductionVerdict::Same => "same",
+        ReproductionVerdict::Different => "different",
+        ReproductionVerdict::NotVerified | ReproductionVerdict::Unspecified => "not verified",
+    }
+}
+
+/// A code span that can stand in a table, whatever a step has returned.
+fn code(text: &str) -> String {
+    let text = escaped(text).replace('\n', " ").replace('|', "\\|");
+    match text.split(|character| character != '`').map(str::len).max() {
+        Some(longest @ 1..) => format!("{0} {text} {0}", "`".repeat(longest + 1)),
+        _ => format!("`{text}`"),
+    }
+}
+
+/// Text in which no character is markup.
+fn plain(text: &str) -> String {
+    let escape = |character: char| {
+        "\\`*_[]<>#@~&".contains(character).then_some('\\').into_iter().chain([character])
+    };
+    escaped(text).replace('\n', " ").chars().flat_map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_of_steps_are_not_markup() {
+        assert_eq!(code("a|b"), "`a\\|b`");
+        assert_eq!(code("a`b"), "`` a`b ``");
+        assert_eq!(plain("<img> [x]"), "\\<img\\> \\[x\\]");
+    }
+}

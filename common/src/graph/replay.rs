@@ -1,0 +1,95 @@
+//! Tasks that return their result in an earlier run instead of running (decision 0066).
+
+use super::Task;
+use super::codec::{DecodeError, malformed, wire};
+use crate::context::Reproduction;
+use crate::ids::Digest;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Replay {
+    /// The blob with the recorded results of all steps.
+    pub results: Digest,
+    pub mode: ReplayMode,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ReplayMode {
+    /// The task never runs, and fails if it has no recorded result.
+    Required,
+    /// The task never runs, and succeeds without outputs if it has no recorded result.
+    Optional,
+    /// The task runs unless it has a recorded result whose inputs are unchanged.
+    IfUnaffected,
+}
+
+impl Task {
+    /// The task as a reproduction executes it.
+    pub fn in_reproduction(&self, reproduction: &Reproduction) -> Task {
+        let results = reproduction.recorded_results.unwrap_or_default();
+        let replay = self.replay_mode(reproduction).map(|mode| Replay { results, mode });
+        // With the recorded code, a cache hit would prove nothing.
+        let cache = self.cache.clone().filter(|_| reproduction.with_changes);
+        Task { replay, cache, trace: true, ..self.clone() }
+    }
+
+    /// None if the task always runs in this reproduction.
+    pub fn replay_mode(&self, reproduction: &Reproduction) -> Option<ReplayMode> {
+        let has_side_effects = self.guarantees.at_most_once;
+        if let Some(replay) = self.replay {
+            Some(replay.mode)
+        } else if !reproduction.with_changes {
+            (has_side_effects && !reproduction.run_non_idempotent).then_some(ReplayMode::Required)
+        } else if self.cache.is_some() && !has_side_effects {
+            Some(ReplayMode::IfUnaffected)
+        } else {
+            Some(ReplayMode::Optional)
+        }
+    }
+}
+
+impl Replay {
+    pub(super) fn to_wire(self) -> wire::Replay {
+        let mode = match self.mode {
+            ReplayMode::Required => wire::ReplayMode::Required,
+            ReplayMode::Optional => wire::ReplayMode::Optional,
+            ReplayMode::IfUnaffected => wire::ReplayMode::IfUnaffected,
+        };
+        wire::Replay { results: self.results.0.to_vec(), mode: mode.into() }
+    }
+
+    pub(super) fn from_wire(message: wire::Replay) -> Result<Replay, DecodeError> {
+        let mode = match wire::ReplayMode::try_from(message.mode) {
+            Ok(wire::ReplayMode::Required) => ReplayMode::Required,
+            Ok(wire::ReplayMode::Optional) => ReplayMode::Optional,
+            Ok(wire::ReplayMode::IfUnaffected) => ReplayMode::IfUnaffected,
+            Ok(wire::ReplayMode::Unspecified) | Err(_) => {
+                return Err(malformed("a replayed task has an unknown mode"));
+            }
+        };
+        let results = message.results.try_into();
+        let results = results.map_err(|_| malformed("a replayed task names no results"))?;
+        Ok(Replay { results: Digest(results), mode })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{ExecutionGuarantees, decode_task, encode_task};
+    use super::*;
+
+    #[test]
+    fn a_task_with_side_effects_runs_only_on_request_and_never_with_changes() {
+        let guarantees = ExecutionGuarantees { exclusive: false, at_most_once: true };
+        let task = Task { guarantees, cache: Some(Default::default()), ..Task::default() };
+        let mode = |with_changes, run_non_idempotent| {
+            let reproduction =
+                Reproduction { with_changes, run_non_idempotent, ..Reproduction::default() };
+            let task = task.in_reproduction(&reproduction);
+            assert_eq!(task.cache.is_some(), with_changes);
+            decode_task(&encode_task(&task)).unwrap().replay.map(|replay| replay.mode)
+        };
+        assert_eq!(mode(false, false), Some(ReplayMode::Required));
+        assert_eq!(mode(false, true), None);
+        assert_eq!(mode(true, true), Some(ReplayMode::Optional));
+    }
+}

@@ -1,0 +1,125 @@
+//! The results that the steps of a reproduction return instead of running (decision 0066).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::artifact::Artifact;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::data;
+use dagmar_common::envelope::EnvelopeKind;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{ExitReason, OutputValue};
+use dagmar_common::output::OutputKind;
+use dagmar_common::value::Value;
+use serde_json::json;
+
+use crate::{BlobSource, trace};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct RecordedResults {
+    pub run: String,
+    /// The [`fingerprint`]s of the run's initial parameters.
+    pub parameters: BTreeMap<Arc<str>, Digest>,
+    /// The [`fingerprint`]s of all values and artifacts of the run. The record of a step may omit
+    /// some of those that it saw.
+    pub known_values: BTreeSet<Digest>,
+    /// By dot path.
+    pub steps: BTreeMap<Arc<str>, RecordedStep>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct RecordedStep {
+    /// None if the step has succeeded.
+    pub failure: Option<ExitReason>,
+    /// Sorted by key, and without a cache status.
+    pub outputs: Vec<OutputValue>,
+    /// The [`fingerprint`]s of the artifacts and of the values from other steps that it was given.
+    pub inputs: BTreeMap<Arc<str>, Digest>,
+    /// The labels of the items of its maps.
+    pub items: Vec<Arc<str>>,
+    /// The names under which it sees the indices of its maps and loops.
+    pub index_names: Vec<String>,
+    /// Whether the pipeline of the reproduction defines the step differently.
+    pub is_redefined: bool,
+}
+
+/// What a worker says about a step that it has not run. To all other readers it is a cache hit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplayStatus {
+    /// False if the original has no result for the step.
+    pub is_recorded: bool,
+    /// Why the step might have another result if it ran, such as `parameter rate changed`.
+    pub changes: Vec<String>,
+    /// Files that the step wrote, and that later steps do not find.
+    pub unrestored: Vec<String>,
+}
+
+/// The key of a [`ReplayStatus`] in a cache status.
+const STATUS_KEY: &str = "replay";
+
+/// Identifies a named value or artifact, wherever its data is stored.
+pub fn fingerprint(key: &str, value: &Value) -> Digest {
+    let identity = match Artifact::from_output(key, value) {
+        Some(artifact) => artifact.hash().to_string(),
+        None => data::identity(value).raw_json().to_owned(),
+    };
+    Digest::of(format!("{key}\0{identity}").as_bytes())
+}
+
+impl RecordedResults {
+    pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<RecordedResults, Error> {
+        trace::load(source, EnvelopeKind::RecordedResults, blob)
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        trace::seal(EnvelopeKind::RecordedResults, self)
+    }
+}
+
+impl ReplayStatus {
+    /// `from` refers to the step of the original, as in `etl-7/load`.
+    pub fn to_output(&self, from: String) -> OutputValue {
+        let hit = CacheStatus::Hit { from }.to_output();
+        let ReplayStatus { is_recorded, changes, unrestored } = self;
+        let mut json = hit.value.to_json();
+        json[STATUS_KEY] =
+            json!({ "recorded": is_recorded, "changes": changes, "unrestored": unrestored });
+        OutputValue { value: Value::from_json(&json), ..hit }
+    }
+
+    /// The status among the outputs of a step.
+    pub fn find(outputs: &[(Arc<str>, Value)]) -> Option<ReplayStatus> {
+        let (_, value) = outputs.iter().find(|(key, _)| OutputKind::CacheStatus.matches(key))?;
+        let json = value.to_json();
+        let status = json.get(STATUS_KEY)?;
+        let texts = |key: &str| {
+            let items = status[key].as_array().into_iter().flatten();
+            items.filter_map(|item| item.as_str().map(str::to_owned)).collect()
+        };
+        Some(ReplayStatus {
+            is_recorded: status["recorded"] == true,
+            changes: texts("changes"),
+            unrestored: texts("unrestored"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replay_is_a_cache_hit_but_a_cache_hit_is_no_replay() {
+        let changes = vec!["parameter rate changed".to_owned()];
+        let status = ReplayStatus { is_recorded: true, changes, unrestored: Vec::new() };
+        let hit = CacheStatus::Hit { from: "r/a".to_owned() };
+        let recorded = |output: OutputValue| [(output.key, output.value)];
+
+        let replayed = recorded(status.to_output("r/a".to_owned()));
+        assert_eq!(ReplayStatus::find(&replayed), Some(status));
+        assert_eq!(ReplayStatus::find(&recorded(hit.to_output())), None);
+        assert_eq!(CacheStatus::find(&replayed), Some(hit));
+    }
+}

@@ -1,0 +1,71 @@
+//! The working tree as a change to past runs, for `reproduce --with-changes`.
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::run_filter::ListRunsQuery;
+use dagmar_common::record::{RunRecord, RunStatus, Submission};
+
+use crate::source::{self, Overrides, PipelineFile};
+use crate::{RetryRequestError, RunOptions, SubmissionBuilder, git};
+
+/// How many runs are listed at a time.
+const PAGE_RUNS: usize = 100;
+
+impl SubmissionBuilder<'_> {
+    /// The current pipeline and code, with the parameters and the mode of a past run. `file` is by
+    /// default the run's own pipeline file.
+    pub fn with_inputs_of(
+        &self,
+        record: &RunRecord,
+        file: Option<PipelineFile>,
+        overrides: Overrides,
+    ) -> Result<Submission, RetryRequestError> {
+        let context = &record.context;
+        let builder = self.clone().with_options(RunOptions {
+            jobs: context.jobs.filter(|_| self.service.shares_working_tree()),
+            is_isolated: context.code_snapshot.is_some(),
+            ..RunOptions::default()
+        })?;
+        let mut source = match file {
+            Some(file) => source::pipeline(self.project, file, overrides.or_recorded(context)),
+            None => source::pipeline_of_run(self.project, record, overrides)?,
+        };
+        source::inherit_parameters(&mut source, record, |_, _| true);
+        let pipeline = builder.compile(&source).map_err(RetryRequestError::Invalid)?;
+        Ok(builder.with_code(pipeline)?)
+    }
+
+    /// The newest successful runs of this project, without reproductions. Unless `pipeline` names
+    /// one, they are those of the pipelines whose files still exist.
+    pub fn last_runs(&self, count: usize, pipeline: Option<&str>) -> Result<Vec<RunId>, Error> {
+        let (root, mut runs) = (self.project.root(), Vec::new());
+        let project = git::project_name(root);
+        let mut query = ListRunsQuery {
+            statuses: vec![RunStatus::Succeeded],
+            pipeline: pipeline.unwrap_or_default().to_owned(),
+            limit: PAGE_RUNS,
+            ..ListRunsQuery::default()
+        };
+        loop {
+            let page = self.service.list(&query)?;
+            for summary in page.runs {
+                if runs.len() == count {
+                    return Ok(runs);
+                }
+                let context = self.service.run_log(&summary.run_id)?.record.context;
+                let has_file = context.pipeline_digest.is_some()
+                    && root.join(&context.pipeline_file).is_file();
+                if context.reproduction.is_none()
+                    && (has_file || pipeline.is_some())
+                    && (self.service.shares_working_tree() || context.project == project)
+                {
+                    runs.push(summary.run_id);
+                }
+            }
+            if page.next_page_token.is_empty() {
+                return Ok(runs);
+            }
+            query.page_token = page.next_page_token;
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Reproductions: new runs on the recorded inputs of an ended one (decision 0066).
+//!
+//! [`project`] restores the files that the original found, [`results`] collects what the steps that
+//! must not run return instead, and [`report`](mod@report) compares the two runs afterwards.
+
+mod caveat;
+mod project;
+mod recording;
+mod report;
+mod results;
+
+use std::collections::BTreeSet;
+
+use dagmar_api::{ReproduceRequest, ReproducedCode, StartMode, StartedRun};
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::context::{FreshDirectory, Reproduction, RunContext};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::{NodeStatus, RunRecord, Submission};
+use dagmar_coordinator_core::retry::RetryPlan;
+use dagmar_daemon::host_name;
+use dagmar_storage::references::References;
+use dagmar_storage::trace::{Doubt, FileHashes, FileView, LiveFiles};
+use project::ProjectFiles;
+use recording::Recording;
+pub(crate) use report::report;
+
+use crate::archive::Archive;
+use crate::inputs::task_at;
+use crate::retry::not_ended_error;
+use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
+
+/// How many names a message lists.
+const LISTED_MAX: usize = 5;
+
+/// The variables through which a submission makes steps log to its MLflow run.
+const TRACKING_VARIABLES: [&str; 4] =
+    ["MLFLOW_TRACKING_URI", "MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN", "MLFLOW_DAGMAR_AUTOLOG"];
+
+pub(crate) fn reproduce(
+    backend: &impl RunBackend,
+    request: ReproduceRequest,
+    mode: StartMode,
+) -> Result<StartedRun, Error> {
+    let ReproduceRequest { request, original, run, is_id_generated, code, submitter } = request;
+    check_run_id(run.as_str())?;
+    let archive = backend.archive_if_ended(&original)?.ok_or_else(|| not_ended_error(&original))?;
+    check_not_reproduction(&archive.manifest.record)?;
+    let recording = Recording::load(backend, archive.run_log()?)?;
+    let mut reproduction =
+        Reproduction { original_run_id: original.to_string(), ..Reproduction::default() };
+    let mut warnings = Vec::new();
+    let mut submission = match code {
+        ReproducedCode::Recorded { runs_non_idempotent } => {
+            reproduction.run_non_idempotent = runs_non_idempotent;
+            check_outside_files(backend, &recording, &reproduction)?;
+            let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
+            let mut submission =
+                Submission::from_record(recording.record().clone(), graph, request);
+            environments::pin(backend, &archive, &mut submission)?;
+            warnings = restore_recorded(backend, &archive, &recording, &mut submission)?;
+            submission
+        }
+        ReproducedCode::Changed { mut submission, recorded_inputs } => {
+            reproduction.with_changes = true;
+            warnings.extend(restore_changed(
+                backend,
+                &recording,
+                &mut submission,
+                &recorded_inputs,
+            )?);
+            *submission
+        }
+    };
+
+    let mut graph = submission.decode_graph()?;
+    remove_tracking(&mut graph, &submission.context);
+    results::replay_approvals(&mut graph, &reproduction);
+    let bytes = results::collect(&archive, &recording, &graph, &reproduction)?.to_bytes();
+    let blob = Digest::of(&bytes);
+    backend.store_blobs(&mut |sink| sink.put_bytes(blob, bytes.clone()))?;
+    reproduction.recorded_results = Some(blob);
+
+    let context = &mut submission.context;
+    (context.submitter, context.reproduction) = (submitter, Some(reproduction));
+    (context.tracker, context.notifier, context.transfer) = (None, None, None);
+    context.validate()?;
+    let graph = graph::encode(&graph).into();
+    let submission = Submission { request, run, is_id_generated, graph, ..submission };
+    let started = backend.start(RunLaunch { submission, import: None }, mode)?;
+    warnings.extend(started.warnings);
+    Ok(StartedRun { warnings, ..started })
+}
+
+/// Gives a submission the recorded code and input files, and returns warnings.
+fn restore_recorded(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    recording: &Recording,
+    submission: &mut Submission,
+) -> Result<Vec<String>, Error> {
+    let (record, graph) = (recording.record(), submission.decode_graph()?);
+    let (run, context, mut warnings) = (&record.run_id, &mut submission.context, Vec::new());
+    let ran_in_copies = context.code_snapshot.is_some();
+    if ran_in_copies && code_snapshots::pin_steps(context, archive.run_log()?)? {
+        warnings.push(format!(
+            "{run} was retried: each step uses the code that it originally ran with"
+        ));
+    } else if record.generation > 0 {
+        warnings.push(format!("{run} was retried: all steps use the code of the last retry"));
+    }
+    if ran_in_copies {
+        code_snapshots::use_recorded(backend, run, context)?;
+        if context.transfer.is_none() {
+            return Ok(warnings);
+        }
+    }
+    let mut files = ProjectFiles::of_run(backend, recording, context)?;
+    if ran_in_copies || backend.working_tree().is_none() {
+        warnings.push(format!(
+            "steps of {run} shared a directory, but now run in copies of the project: only \
+             artifacts pass between them"
+        ));
+    }
+    files.add_inputs(recording, None)?;
+    warnings.extend(files.install(backend, recording, &graph, context)?);
+    Ok(warnings)
+}
+
+/// Adds the recorded input files to a submission with newer code, and returns warnings.
+fn restore_changed(
+    backend: &impl RunBackend,
+    recording: &Recording,
+    submission: &mut Submission,
+    recorded_inputs: &[String],
+) -> Result<Vec<String>, Error> {
+    let parse = |text: &String| {
+        PathPattern::new(text).map_err(|reason| {
+            let message = format!("invalid pattern of recorded inputs `{}`", sanitize(text));
+            Error::new(Code::Usage, message).with_detail(reason)
+        })
+    };
+    let patterns = recorded_inputs.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    let (graph, context) = (submission.decode_graph()?, &mut submission.context);
+    let Some(current) = context.code_snapshot.or(context.in_place_snapshot) else {
+        return Err(Error::new(Code::BadProject, "the working tree has no snapshot")
+            .with_detail("steps that try changes never run in the working tree itself")
+            .with_help("add files that no step needs to .gitignore"));
+    };
+    let mut files = ProjectFiles::of_snapshot(backend, current)?;
+    let recorded = recording.load_snapshot(backend, recording.last_snapshot())?;
+    files.take_from(&recorded, &patterns);
+    let original = &recording.record().context;
+    if original.code_snapshot.is_none() || original.transfer.is_some() {
+        files.undo_writes(recording)?;
+        files.add_inputs(recording, Some(&recorded))?;
+    }
+    files.install(backend, recording, &graph, context)
+}
+
+/// Makes a retry use the recorded code. A run that ran in place gets a fresh directory if it asks
+/// for the original, or if it did not run in this working tree.
+pub(crate) fn use_recorded_code(
+    backend: &impl RunBackend,
+    run: &RunId,
+    context: &mut RunContext,
+    is_original: bool,
+) -> Result<(), Error> {
+    let Some(tree) = backend.working_tree().filter(|_| context.code_snapshot.is_none()) else {
+        return code_snapshots::use_recorded(backend, run, context);
+    };
+    let lacks_pipeline =
+        context.pipeline_digest.is_some() && !tree.root().join(&context.pipeline_file).is_file();
+    let is_foreign = lacks_pipeline || context.client_host != host_name();
+    match context.in_place_snapshot {
+        None if is_original => return Err(no_snapshot_error(run)),
+        Some(files) if is_original || is_foreign => {
+            let files = Some(files);
+            context.fresh_directory = Some(FreshDirectory { files, ..FreshDirectory::default() });
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Adds the recorded inputs and the files of kept steps to the fresh directory of a retry, and
+/// returns warnings.
+pub(crate) fn restore_for_retry(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    plan: &RetryPlan,
+    submission: &mut Submission,
+) -> Result<Vec<String>, Error> {
+    let (recording, graph) =
+        (Recording::load(backend, archive.run_log()?)?, submission.decode_graph()?);
+    let mut files = ProjectFiles::of_run(backend, &recording, &submission.context)?;
+    files.add_inputs(&recording, None)?;
+    files.tolerate_missing();
+    let mut has_untraced = false;
+    for step in &recording.steps {
+        if step.node.status == NodeStatus::Succeeded && !plan.reruns().contains(&step.node.path) {
+            files.add_writes(step)?;
+            has_untraced |= step.complete_trace().is_none();
+        }
+    }
+    let mut warnings = vec!["using the recorded code in a temporary directory".to_owned()];
+    if has_untraced {
+        warnings
+            .push("  of kept steps that were not traced, only the artifacts are there".to_owned());
+    }
+    warnings.extend(files.install(backend, &recording, &graph, &mut submission.context)?);
+    Ok(warnings)
+}
+
+/// A reproduction has results that its steps did not produce, so nothing may build on it.
+pub(crate) fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
+    let Some(reproduction) = &record.context.reproduction else { return Ok(()) };
+    let original = shell_quote(&sanitize(&reproduction.original_run_id));
+    let flag = if reproduction.with_changes { " --with-changes" } else { "" };
+    Err(Error::new(Code::Usage, format!("{} is a reproduction of {original}", record.run_id))
+        .with_help(format!("dagmar reproduce{flag} {original}    starts another one")))
+}
+
+/// Follows the blobs that the context of a reproduction or of a fresh directory names.
+pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
+    let files = context.fresh_directory.as_ref().and_then(|directory| directory.files);
+    files.into_iter().try_for_each(|root| references.tree(root))?;
+    let results = context.reproduction.as_ref().and_then(|it| it.recorded_results);
+    results.into_iter().try_for_each(|blob| references.recorded_results(blob))
+}
+
+/// Refuses a run whose steps would find a file outside the project as that run has left it: they
+/// looked at it before it was written.
+fn check_outside_files(
+    backend: &impl RunBackend,
+    recording: &Recording,
+    reproduction: &Reproduction,
+) -> Result<(), Error> {
+    let (outside, hashes) = (recording.outside_writes(), FileHashes::default());
+    let (mut written, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    for step in &recording.steps {
+        let Some(trace) = &step.trace else { continue };
+        if recording.task(step).is_none_or(|task| task.replay_mode(reproduction).is_none()) {
+            let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
+                Doubt::ModifiedInput(path) => Some(path),
+                _ => None,
+            });
+            let read = trace.inputs.iter().map(|input| &input.path).chain(modified);
+            seen.extend(read.filter(|path| outside.contains_key(path) && !written.contains(path)));
+        }
+        written.extend(trace.writes.iter().map(|write| &write.path));
+    }
+    // Only the report can tell what the workers of a cluster have.
+    let Some(tree) = backend.working_tree() else { return Ok(()) };
+    let view = LiveFiles { project: tree.root(), hashes: &hashes };
+    seen.retain(|path| view.state(path).is_some_and(|state| state.hash().is_some()));
+    if seen.is_empty() {
+        return Ok(());
+    }
+    let run = &recording.record().run_id;
+    let message = format!("steps would see files that {run} wrote: {}", list(&seen));
+    Err(Error::new(Code::FilesMissing, message)
+        .with_detail("they are outside the project, and were read before they were written")
+        .with_help("move them away, then try again"))
+}
+
+fn remove_tracking(graph: &mut Graph, context: &RunContext) {
+    if context.tracker.is_some() {
+        for task in &mut graph.tasks {
+            task.environment.env.retain(|(name, _)| !TRACKING_VARIABLES.contains(&name.as_str()));
+        }
+    }
+}
+
+fn no_snapshot_error(run: &RunId) -> Error {
+    Error::new(Code::FilesMissing, format!("{run} has no code snapshot"))
+        .with_detail("its project exceeded the limits of a snapshot")
+        .with_help(format!("dagmar run --from {run}    starts a new run with the current files"))
+}
+
+/// `a, b, c, d, e and 3 more`
+fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let mut items = items.into_iter();
+    let listed: Vec<String> = items.by_ref().take(LISTED_MAX).map(|it| it.to_string()).collect();
+    match items.count() {
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
+    }
+}

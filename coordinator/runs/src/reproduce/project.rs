@@ -1,0 +1,394 @@
+//! The files that steps find when a run starts again: a snapshot, and the inputs that it lacks.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::context::{FreshDirectory, RunContext};
+use dagmar_common::data::{FileContent, FileLocation, display_path, is_plain_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_common::ids::Digest;
+use dagmar_storage::BlobSource;
+use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
+use dagmar_storage::tree::{Entry, EntryKind, Tree, stays_inside};
+
+use super::list;
+use super::recording::{RecordedTask, Recording, if_available};
+use crate::{RunBackend, blobs};
+
+/// How many missing inputs an error names.
+const MISSING_LISTED_MAX: usize = 20;
+
+pub(super) struct ProjectFiles<'a> {
+    blobs: &'a dyn BlobSource,
+    /// Links may leave the project, and files may lack a location.
+    entries: BTreeMap<PathBuf, EntryKind>,
+    /// The files that a step is known to read.
+    required: BTreeSet<PathBuf>,
+    credentials: BTreeSet<PathBuf>,
+}
+
+impl<'a> ProjectFiles<'a> {
+    pub fn of_snapshot(blobs: &'a dyn BlobSource, root: Digest) -> Result<Self, Error> {
+        Ok(ProjectFiles::new(blobs, Tree::load_root(blobs, root)?))
+    }
+
+    /// The recorded snapshot that `context` names, without what the run has written.
+    pub fn of_run(
+        blobs: &'a dyn BlobSource,
+        recording: &Recording,
+        context: &RunContext,
+    ) -> Result<Self, Error> {
+        let root = context.code_snapshot.or(context.in_place_snapshot);
+        let mut files = ProjectFiles::new(blobs, recording.load_snapshot(blobs, root)?);
+        // The snapshot of a retry has the files of the earlier generations.
+        if root != recording.first_snapshot() {
+            files.undo_writes(recording)?;
+        }
+        Ok(files)
+    }
+
+    fn new(blobs: &'a dyn BlobSource, snapshot: Tree) -> Self {
+        let entries = snapshot.into_entries().into_iter().map(|it| (it.path.into(), it.kind));
+        let (required, credentials) = Default::default();
+        ProjectFiles { blobs, entries: entries.collect(), required, credentials }
+    }
+
+    /// Resets the files that a run has written to what they were before it.
+    pub fn undo_writes(&mut self, recording: &Recording) -> Result<(), Error> {
+        let first = recording.load_snapshot(self.blobs, recording.first_snapshot())?;
+        for path in recording.steps.iter().flat_map(RecordedTask::written) {
+            match first.get(path) {
+                Some(entry) => self.insert(path, entry.kind.clone()),
+                None => _ = self.entries.remove(path),
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the files that match a pattern by those of another snapshot.
+    pub fn take_from(&mut self, snapshot: &Tree, patterns: &[PathPattern]) {
+        let matches = |path: &Path| patterns.iter().any(|pattern| pattern.matches(path));
+        self.entries.retain(|path, _| !matches(path));
+        for entry in snapshot.entries().iter().filter(|entry| matches(&entry.path)) {
+            self.insert(&entry.path, entry.kind.clone());
+            self.required.insert(entry.path.to_path_buf());
+        }
+    }
+
+    /// Adds what traced steps found in the project, unless the run had put it there. What they
+    /// found as it is in the snapshot `superseded` is left out.
+    pub fn add_inputs(
+        &mut self,
+        recording: &Recording,
+        superseded: Option<&Tree>,
+    ) -> Result<(), Error> {
+        let (mut written, mut wanted) = (HashSet::new(), BTreeMap::<PathBuf, EntryKind>::new());
+        let mut snapshots = BTreeMap::new();
+        for step in &recording.steps {
+            if let (Some(trace), Some(task)) = (&step.trace, recording.task(step)) {
+                let is_checkpoint = step.matcher(&task.keep);
+                let stored = self.load_tree(trace.input_files)?;
+                let root = recording.snapshot_of(step);
+                if !snapshots.contains_key(&root) {
+                    snapshots.insert(root, self.load_tree(root)?);
+                }
+                for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
+                    if !is_plain_path(&path) || written.contains(&*path) || is_checkpoint(&path) {
+                        continue;
+                    }
+                    let Some(kind) = kind else {
+                        self.credentials.insert(path);
+                        continue;
+                    };
+                    if superseded.is_some_and(|snapshot| has(snapshot, &path, &kind)) {
+                        continue;
+                    }
+                    // Steps saw several versions if the run was retried with changed files.
+                    let is_current = self.entries.get(&path).is_some_and(|it| is_same(it, &kind));
+                    if is_current || !wanted.contains_key(&path) {
+                        let kind = locate(kind, &path, [&stored, &snapshots[&root]]);
+                        wanted.insert(path, kind);
+                    }
+                }
+            }
+            written.extend(step.written());
+        }
+        for (path, kind) in wanted {
+            if !self.entries.get(&path).is_some_and(|current| is_same(current, &kind)) {
+                self.insert(&path, kind);
+            }
+            self.required.insert(path);
+        }
+        Ok(())
+    }
+
+    /// Makes missing inputs a warning, for a run in which not every step runs.
+    pub fn tolerate_missing(&mut self) {
+        self.required.clear();
+    }
+
+    /// Adds what a step has left in the project.
+    pub fn add_writes(&mut self, step: &RecordedTask) -> Result<(), Error> {
+        if let Some(trace) = &step.trace {
+            let stored = self.load_tree(trace.written_files)?;
+            for write in trace.writes.iter().filter(|it| is_plain_path(it.path.as_path())) {
+                let path = write.path.as_path();
+                match entry_kind(&write.state) {
+                    Some(kind) => self.insert(path, locate(kind, path, [&stored])),
+                    None if write.state == FileState::Absent => self.remove(path),
+                    None => {}
+                }
+            }
+        }
+        for entry in step.artifacts.iter().filter(|entry| is_plain_path(&entry.path)) {
+            self.insert(&entry.path, entry.kind.clone());
+        }
+        Ok(())
+    }
+
+    /// Stores the listing, and makes the steps of a run start with these files: in a fresh
+    /// directory if they can run in place, or else in copies. Returns warnings.
+    pub fn install(
+        mut self,
+        backend: &impl RunBackend,
+        recording: &Recording,
+        graph: &Graph,
+        context: &mut RunContext,
+    ) -> Result<Vec<String>, Error> {
+        let working_tree = backend.working_tree().map(|tree| tree.root());
+        let working_tree = working_tree.filter(|_| context.code_snapshot.is_none());
+        let unavailable = self.drop_unavailable(backend, working_tree)?;
+        let (missing, unneeded): (Vec<_>, Vec<_>) =
+            unavailable.into_iter().partition(|path| self.required.contains(path));
+        if !missing.is_empty() {
+            return Err(missing_inputs_error(recording, &missing));
+        }
+        let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
+        let mut warnings = Vec::new();
+        if !unneeded.is_empty() {
+            warnings
+                .push(format!("cannot restore files that are not stored: {}", names(&unneeded)));
+        }
+        let is_absent =
+            |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
+        let absent: Vec<PathBuf> = self.credentials.iter().filter(is_absent).cloned().collect();
+        if !absent.is_empty() {
+            warnings.push(format!(
+                "credential files are never stored, and these are missing: {}",
+                names(&absent)
+            ));
+        }
+        if let Some(root) = working_tree {
+            self.credentials.extend(secret_files(graph));
+            // Untraced steps, changed code and steps that had not run yet may need any of them.
+            self.credentials.extend(self.credentials_in(root));
+        }
+
+        let (mut entries, mut directory) = (Vec::new(), FreshDirectory::default());
+        for (path, kind) in self.entries {
+            match kind {
+                EntryKind::Link(target) if !stays_inside(&path, &target) => {
+                    let texts = path.to_str().zip(target.to_str());
+                    directory
+                        .links
+                        .extend(texts.map(|(path, target)| (path.to_owned(), target.to_owned())));
+                }
+                kind => entries.push(Entry { path: path.into(), kind }),
+            }
+        }
+        let tree = Tree::new(entries)?;
+        backend.store_blobs(&mut |sink| {
+            tree.clone()
+                .store_listing(sink)
+                .map(|stored| directory.files = Some(stored.reference.root))
+        })?;
+        if working_tree.is_some() {
+            let paths = self.credentials.iter().filter_map(|path| path.to_str());
+            directory.credential_paths = paths.map(str::to_owned).collect();
+            context.fresh_directory = Some(directory);
+        } else {
+            (context.code_snapshot, context.fresh_directory) = (directory.files, None);
+        }
+        Ok(warnings)
+    }
+
+    /// Finds each file in the catalog or the working tree, and returns those that neither has.
+    fn drop_unavailable(
+        &mut self,
+        backend: &impl RunBackend,
+        working_tree: Option<&Path>,
+    ) -> Result<Vec<PathBuf>, Error> {
+        let contents = || self.entries.values().filter_map(file_content);
+        let stored: BTreeSet<Digest> = contents().filter_map(FileContent::blob).collect();
+        let lost = blobs::missing(backend, &Vec::from_iter(stored))?;
+        let is_stored = |file: &FileContent| {
+            file.size == 0 && file.hash == Digest::of(b"")
+                || file.blob().is_some_and(|it| !lost.contains(&it))
+        };
+        let others: Vec<Digest> =
+            contents().filter(|it| !is_stored(it)).map(|it| it.hash).collect();
+        let absent = blobs::missing(backend, &others)?;
+        let others: Vec<Digest> = others.into_iter().filter(|it| !absent.contains(it)).collect();
+        let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&others)?.into_iter().collect();
+        let (hashes, mut unavailable) = (FileHashes::default(), Vec::new());
+        self.entries.retain(|path, kind| {
+            let EntryKind::File(file) = kind else { return true };
+            if is_stored(file) {
+                return true;
+            }
+            if let Some(size) = sizes.get(&file.hash) {
+                (file.location, file.size) = (FileLocation::Blob, *size);
+                return true;
+            }
+            let found = working_tree.and_then(|root| hashes.state(&root.join(path)).ok());
+            if let Some((FileState::File { hash, size, .. }, _)) = found
+                && hash == file.hash
+            {
+                (file.location, file.size) = (FileLocation::Unstored, size);
+                return true;
+            }
+            unavailable.push(path.clone());
+            false
+        });
+        Ok(unavailable)
+    }
+
+    /// The credential files that the working tree has in the directories of the project.
+    fn credentials_in(&self, root: &Path) -> Vec<PathBuf> {
+        let directories: BTreeSet<&Path> = self
+            .entries
+            .keys()
+            .flat_map(|path| path.ancestors().skip(1))
+            .chain([Path::new("")])
+            .collect();
+        let paths = directories.into_iter().flat_map(|directory| {
+            let entries = fs::read_dir(root.join(directory)).into_iter().flatten().flatten();
+            entries.map(move |entry| directory.join(entry.file_name()))
+        });
+        paths.filter(|path| !self.entries.contains_key(path) && is_credential(root, path)).collect()
+    }
+
+    fn load_tree(&self, root: Option<Digest>) -> Result<Tree, Error> {
+        root.map_or(Ok(Tree::default()), |root| if_available(Tree::load_root(self.blobs, root)))
+    }
+
+    /// Replaces whatever is in the way. A directory keeps its content.
+    fn insert(&mut self, path: &Path, kind: EntryKind) {
+        if kind == EntryKind::EmptyDir && self.below(path).any(|other| other != path) {
+            return;
+        }
+        self.remove(path);
+        path.ancestors().skip(1).for_each(|parent| _ = self.entries.remove(parent));
+        self.entries.insert(path.to_owned(), kind);
+    }
+
+    fn remove(&mut self, path: &Path) {
+        for below in Vec::from_iter(self.below(path).cloned()) {
+            self.entries.remove(&below);
+        }
+    }
+
+    /// The entries at or below a path.
+    fn below<'s>(&'s self, path: &'s Path) -> impl Iterator<Item = &'s PathBuf> {
+        let rest = self.entries.range(path.to_owned()..).map(|(path, _)| path);
+        rest.take_while(move |other| other.starts_with(path))
+    }
+}
+
+/// What an observation shows to have existed. None stands for a credential file.
+fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<EntryKind>)> {
+    let own = |kind| (path.as_path().to_owned(), kind);
+    match observed {
+        _ if !path.is_in_project() => Vec::new(),
+        Observation::State(FileState::Credential(_)) => vec![own(None)],
+        Observation::State(state) => Vec::from_iter(entry_kind(state).map(Some).map(own)),
+        Observation::Module(hash) => {
+            // The size is that of the file that is found under this hash.
+            let state = FileState::File { hash: *hash, size: 0, is_executable: false };
+            vec![own(entry_kind(&state))]
+        }
+        Observation::Listing(listing) => {
+            let children = listing.names.iter().filter(|name| name.is_directory());
+            let children = children.map(|name| path.as_path().join(name.as_os_str()));
+            let itself = (!listing.may_be_absent).then(|| path.as_path().to_owned());
+            itself
+                .into_iter()
+                .chain(children)
+                .map(|path| (path, Some(EntryKind::EmptyDir)))
+                .collect()
+        }
+        Observation::AbsentOrEmpty => Vec::new(),
+    }
+}
+
+fn entry_kind(state: &FileState) -> Option<EntryKind> {
+    match *state {
+        FileState::File { hash, size, is_executable } => {
+            let location = FileLocation::Unstored;
+            Some(EntryKind::File(FileContent { hash, size, is_executable, location }))
+        }
+        FileState::Directory => Some(EntryKind::EmptyDir),
+        FileState::Link(ref target) => {
+            Some(EntryKind::Link(Path::new(OsStr::from_bytes(target)).into()))
+        }
+        _ => None,
+    }
+}
+
+/// The same entry from the first tree that stores it.
+fn locate<const N: usize>(kind: EntryKind, path: &Path, trees: [&Tree; N]) -> EntryKind {
+    let mut entries = trees.into_iter().filter_map(|tree| tree.get(path));
+    let is_stored = |entry: &Entry| entry.content().is_some_and(FileContent::is_available);
+    entries.find(|it| is_stored(it) && is_same(&it.kind, &kind)).map_or(kind, |it| it.kind.clone())
+}
+
+fn has(snapshot: &Tree, path: &Path, kind: &EntryKind) -> bool {
+    match kind {
+        EntryKind::EmptyDir => !snapshot.below(path).is_empty(),
+        _ => snapshot.get(path).is_some_and(|entry| is_same(&entry.kind, kind)),
+    }
+}
+
+/// Compares files by their hashes, wherever they are stored.
+pub(super) fn is_same(left: &EntryKind, right: &EntryKind) -> bool {
+    match (left, right) {
+        (EntryKind::File(left), EntryKind::File(right)) => left.hash == right.hash,
+        _ => left == right,
+    }
+}
+
+fn file_content(kind: &EntryKind) -> Option<&FileContent> {
+    match kind {
+        EntryKind::File(content) => Some(content),
+        EntryKind::Link(_) | EntryKind::EmptyDir => None,
+    }
+}
+
+/// The files of the project from which the secrets of steps are read.
+fn secret_files(graph: &Graph) -> impl Iterator<Item = PathBuf> {
+    let secrets = graph.tasks.iter().flat_map(|task| task.secrets.all());
+    let paths = secrets.filter_map(|(source, name)| match source {
+        SecretSource::Dotenv { file } => Some(PathBuf::from(file)),
+        SecretSource::Files { folder } if !folder.is_empty() => Some(Path::new(folder).join(name)),
+        _ => None,
+    });
+    let paths = paths.map(|path| path.iter().filter(|name| *name != ".").collect::<PathBuf>());
+    paths.filter(|path| is_plain_path(path))
+}
+
+fn missing_inputs_error(recording: &Recording, missing: &[PathBuf]) -> Error {
+    let run = &recording.record().run_id;
+    let names: Vec<String> = missing.iter().map(|path| display_path(path)).collect();
+    let message = format!("inputs of {run} are missing: {}", list(&names));
+    let more = names.iter().take(MISSING_LISTED_MAX).skip(super::LISTED_MAX);
+    more.map(|name| format!("also missing: {name}"))
+        .fold(Error::new(Code::FilesMissing, message), Error::with_detail)
+        .with_detail("only their hashes were recorded, and the project has no such files now")
+        .with_help("put the recorded versions at these paths, then try again")
+}

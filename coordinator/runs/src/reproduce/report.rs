@@ -1,0 +1,492 @@
+//! The comparison of a reproduction with its original.
+//!
+//! The verdict is "same" only if every known result is equal, and nothing suggests an unknown one.
+
+mod inputs;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_api::RunAccess;
+use dagmar_common::code_identity;
+use dagmar_common::context::Reproduction;
+use dagmar_common::data::display_path;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{ReplayMode, Task};
+use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::compare::{OutputComparison, Outputs, wildcard_path};
+use dagmar_common::record::watch::{LogFragment, LogQuery, LogStream};
+use dagmar_common::record::{NodeRecord, RunStatus, display};
+use dagmar_common::step_path::format_step_path;
+use dagmar_proto::v1::{self, ReproducedOutputResult, ReproductionVerdict};
+use dagmar_storage::BlobSource;
+use dagmar_storage::replay::ReplayStatus;
+use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
+use inputs::InputAudit;
+
+use super::caveat::{Caveat, Evidence};
+use super::list;
+use super::project::is_same;
+use super::recording::{RecordedTask, Recording, if_available};
+use crate::retry::not_ended_error;
+use crate::{RunBackend, Runs, diff, environments};
+
+/// The limit of each list in a report.
+const ITEMS_MAX: usize = 1_000;
+
+const VALUE_CHARS_MAX: usize = 1_000;
+
+/// The name under which the state of a step is compared.
+const STATE: &str = "state";
+
+pub(crate) fn report(
+    runs: &Runs<impl RunBackend>,
+    run: &RunId,
+) -> Result<v1::GetReproductionReportResponse, Error> {
+    let run_log = runs.run_log(run)?;
+    let Some(settings) = run_log.record.context.reproduction.clone() else {
+        return Err(Error::new(Code::Usage, format!("{run} is not a reproduction"))
+            .with_help(format!("dagmar reproduce {run}    starts one")));
+    };
+    if run_log.record.status == RunStatus::Running {
+        return Err(not_ended_error(run));
+    }
+    let new = Recording::load(&runs.0, run_log)?;
+    let old = Recording::load(&runs.0, runs.run_log(&check_run_id(&settings.original_run_id)?)?)?;
+    let working_tree = runs.0.working_tree().and_then(|tree| tree.root().canonicalize().ok());
+    let mut comparison = Comparison {
+        blobs: &runs.0,
+        settings: &settings,
+        old: &old,
+        new: &new,
+        outputs: diff::outputs(runs, &[old.run.clone(), new.run.clone()])?,
+        caveats: BTreeMap::new(),
+        report: v1::GetReproductionReportResponse {
+            run_id: run.to_string(),
+            original_run_id: settings.original_run_id.clone(),
+            ..Default::default()
+        },
+    };
+    let without_outputs = comparison.compare_steps(working_tree.as_deref())?;
+    if !without_outputs.is_empty() {
+        let [before, after] = [&old, &new].map(|side| log_checksums(runs, side, &without_outputs));
+        for path in &without_outputs {
+            let is_same = matches!((&before, &after), (Ok(a), Ok(b)) if a.get(path) == b.get(path));
+            let evidence = if is_same { Evidence::SameLog } else { Evidence::DifferentLog };
+            comparison.add(path, Caveat::NoOutputs(evidence));
+        }
+    }
+    Ok(comparison.finish())
+}
+
+struct Comparison<'a> {
+    blobs: &'a dyn BlobSource,
+    settings: &'a Reproduction,
+    old: &'a Recording,
+    new: &'a Recording,
+    outputs: Vec<(Arc<str>, Outputs)>,
+    /// The steps that have each caveat, by task.
+    caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
+    report: v1::GetReproductionReportResponse,
+}
+
+impl<'a> Comparison<'a> {
+    /// Adds the written files and the caveats of all steps. Returns those that ran, and for which
+    /// only the logs can be compared.
+    fn compare_steps(&mut self, working_tree: Option<&Path>) -> Result<BTreeSet<Arc<str>>, Error> {
+        let (old, new) = (self.old, self.new);
+        let originals: HashMap<_, _> = old.steps.iter().map(|it| (&it.node.path, it)).collect();
+        let positions: HashMap<Arc<str>, usize> = self
+            .outputs
+            .iter()
+            .enumerate()
+            .map(|(index, (path, _))| (path.clone(), index))
+            .collect();
+        let mut audit =
+            InputAudit::new(self.blobs, [old, new], working_tree, self.settings.with_changes);
+        let (mut without_outputs, mut replayed, mut tasks) =
+            (BTreeSet::new(), Vec::new(), HashSet::new());
+        for step in &new.steps {
+            let (path, original) = (&step.node.path, originals.get(&step.node.path).copied());
+            let (Some(task), Some(&position)) = (new.task(step), positions.get(path)) else {
+                continue;
+            };
+            let status = ReplayStatus::find(&step.node.outputs);
+            let never_runs =
+                task.replay_mode(self.settings).is_some_and(|it| it != ReplayMode::IfUnaffected);
+            if status.is_some() || never_runs {
+                // Its outputs are copies, which must not count as reproduced.
+                self.outputs[position]
+                    .1
+                    .retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
+                replayed.push((step, task, status));
+                audit.skip(step);
+                continue;
+            }
+            self.report.executed_count += 1;
+            audit.check(step, original)?.into_iter().for_each(|caveat| self.add(path, caveat));
+            let Some(original) = original else { continue };
+            let files = self.compare_writes(task, original, step);
+            let outputs = &mut self.outputs[position].1;
+            let names: HashSet<String> = outputs.iter().map(|(name, _)| name.clone()).collect();
+            outputs.extend(files.into_iter().filter(|(name, _)| !names.contains(name)));
+            let has_outputs = outputs.iter().any(|(name, _)| name != STATE) || has_files(step);
+            let traces = [original, step].into_iter().flat_map(|side| &side.trace);
+            let connections: BTreeSet<&String> = traces.flat_map(|it| &it.connections).collect();
+            if !connections.is_empty() {
+                self.add(path, Caveat::Network(list(&connections)));
+            }
+            if !has_outputs && original.node.status == step.node.status {
+                if connections.is_empty() {
+                    without_outputs.insert(path.clone());
+                } else {
+                    self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
+                }
+            }
+            if tasks.insert(wildcard_path(path)) {
+                self.compare_environments(original, step)?;
+            }
+        }
+        self.flag_replayed(replayed)?;
+        Ok(without_outputs)
+    }
+
+    /// Compares the files that a step wrote, apart from its artifacts.
+    fn compare_writes(
+        &mut self,
+        task: &Task,
+        original: &RecordedTask,
+        step: &RecordedTask,
+    ) -> Outputs {
+        let path = &step.node.path;
+        let Some(trace) = step.complete_trace() else {
+            // The worker lists the files that a step leaves in a copy of the project.
+            let has_unstored = |side: &RecordedTask| {
+                side.node.outputs.iter().any(|(key, _)| OutputKind::UnstoredFiles.matches(key))
+            };
+            let is_in_place = self.new.record().context.code_snapshot.is_none();
+            let may_have_written = is_in_place || has_unstored(original) || has_unstored(step);
+            self.add(path, Caveat::NotTraced { may_have_written });
+            return Outputs::new();
+        };
+        let artifacts: HashSet<&Path> = step.artifacts.iter().map(|entry| &*entry.path).collect();
+        let varies = step.matcher(&task.varies);
+        let recorded = original.complete_trace();
+        let [before, after] =
+            [recorded, Some(trace)].map(|it| it.map(written_files).unwrap_or_default());
+        let mut outputs = Outputs::new();
+        let (mut unrecorded, mut unrepeated, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        for file in before.keys().chain(after.keys()).copied().collect::<BTreeSet<_>>() {
+            if artifacts.contains(file.as_path()) {
+                continue;
+            }
+            let states = [&before, &after].map(|side| side.get(file).copied());
+            let result = match (recorded, states) {
+                (_, [Some(old), Some(new)]) if old == new => OutputComparison::Same,
+                _ if varies(file.as_path()) => OutputComparison::Varies,
+                // A file that is written with the content that it has counts as an input.
+                (Some(recorded), [None, Some(new)]) if has_read(recorded, file, new) => {
+                    OutputComparison::Same
+                }
+                (None, _) => {
+                    unrecorded.push(file);
+                    continue;
+                }
+                (Some(recorded), [Some(FileState::Credential(_)), Some(_)])
+                    if recorded.key.salt != trace.key.salt =>
+                {
+                    unrecorded.push(file);
+                    continue;
+                }
+                (_, [_, None]) if !file.is_in_project() => {
+                    unrepeated.push(file);
+                    continue;
+                }
+                (_, [None, _]) if !file.is_in_project() => {
+                    added.push(file);
+                    continue;
+                }
+                _ => OutputComparison::Different(states.map(|state| state.map(describe))),
+            };
+            outputs.push((format!("file {file}"), result));
+        }
+        self.add_list(path, Caveat::UnrecordedWrites, unrecorded);
+        self.add_list(path, Caveat::UnrepeatedWrites, unrepeated);
+        self.add_list(path, Caveat::NewOutsideWrites, added);
+        outputs
+    }
+
+    fn compare_environments(
+        &mut self,
+        original: &RecordedTask,
+        step: &RecordedTask,
+    ) -> Result<(), Error> {
+        let path = &step.node.path;
+        let load = |run: &Recording, node: &NodeRecord| {
+            let host = if_available(environments::of_step(self.blobs, run.record(), node))?;
+            Ok::<_, Error>(software(host, node))
+        };
+        let (before, after) = (load(self.old, &original.node)?, load(self.new, &step.node)?);
+        if !before.is_empty() && !after.is_empty() {
+            let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+            let changed = names.into_iter().filter(|name| before.get(*name) != after.get(*name));
+            let changed = changed.map(|name| {
+                let [old, new] =
+                    [&before, &after].map(|it| it.get(name).map_or("none", String::as_str));
+                format!("{} {old} → {new}", name.1)
+            });
+            self.add_list(path, Caveat::Environment, changed);
+        }
+        let (Some(before), Some(after)) = (&original.trace, &step.trace) else { return Ok(()) };
+        if before.key.salt != after.key.salt {
+            self.add("", Caveat::UncomparedVariables);
+        }
+        // The original's key lacks the variables that its cache ignored.
+        let policy = self.old.task(original).and_then(|task| task.cache.as_ref());
+        let has_all = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
+        let parts = before.key.differences(&after.key).filter(|part| part.is_salted());
+        let parts = parts.filter(|part| has_all || before.key.parts.contains_key(part));
+        self.add_list(path, Caveat::Variables, parts.map(KeyPart::to_string));
+        Ok(())
+    }
+
+    /// Says which of the steps that kept their results might have others if they ran.
+    fn flag_replayed(
+        &mut self,
+        steps: Vec<(&RecordedTask, &Task, Option<ReplayStatus>)>,
+    ) -> Result<(), Error> {
+        self.report.replayed_count = steps.len() as u64;
+        let with_changes = self.settings.with_changes;
+        let changed_files = if with_changes { self.changed_files()? } else { Vec::new() };
+        let is_different = |outputs: &Outputs| {
+            outputs.iter().any(|(_, output)| matches!(output, OutputComparison::Different(_)))
+        };
+        let changed = self.outputs.iter().filter(|(_, outputs)| is_different(outputs));
+        let changed_tasks: BTreeSet<String> =
+            changed.map(|(path, _)| wildcard_path(path)).collect();
+        for (step, task, status) in steps {
+            let path = &step.node.path;
+            // A failure has no status.
+            let recorded = self.old.run.steps.get(path);
+            let is_recorded = recorded.is_some_and(|node| node.status == step.node.status);
+            let mut status = status.unwrap_or(ReplayStatus { is_recorded, ..Default::default() });
+            if !status.is_recorded {
+                self.add(path, Caveat::NoRecordedResult);
+                // Its state says nothing about the changes.
+                if let Some((_, outputs)) =
+                    self.outputs.iter_mut().find(|(it, _)| with_changes && it == path)
+                {
+                    outputs.clear();
+                }
+                continue;
+            }
+            if task.replay.is_some() {
+                // An approval.
+                continue;
+            }
+            if step.complete_trace().is_none() {
+                let own = wildcard_path(path);
+                let ancestors =
+                    changed_tasks.iter().filter(|it| self.new.run.graph.precedes(it, &own));
+                let ancestors =
+                    ancestors.map(|it| format!("the result of {} changed", format_step_path(it)));
+                status.changes.extend(ancestors);
+                if status.changes.is_empty() {
+                    self.add_list(path, Caveat::PossiblyOutdated, &changed_files);
+                }
+            }
+            if !with_changes {
+                let is_result = |kind| {
+                    matches!(kind, OutputKind::Parameter | OutputKind::File | OutputKind::Metric)
+                };
+                let has_values =
+                    step.node.outputs.iter().any(|(key, _)| is_result(OutputKind::of(key)));
+                self.add(path, Caveat::NotRun { has_outputs: has_values || has_files(step) });
+            }
+            self.add_list(path, Caveat::Outdated, status.changes);
+            self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
+        }
+        if with_changes {
+            let (old, new) = (&self.old.run, &self.new.run);
+            let ignored = new.graph.parameters.iter().filter(|parameter| {
+                let name = parameter.name.as_str();
+                old.graph
+                    .parameters
+                    .iter()
+                    .any(|it| it.name == name && it.default != parameter.default)
+                    && new
+                        .record
+                        .initial_parameters
+                        .iter()
+                        .any(|it| *it.0 == *name && old.record.initial_parameters.contains(it))
+            });
+            self.add_list("", Caveat::IgnoredDefaults, ignored.map(|it| &it.name));
+        }
+        self.report.changed_files = changed_files.into_iter().take(ITEMS_MAX).collect();
+        Ok(())
+    }
+
+    /// The files in which the projects of the two runs differ, apart from their results and from
+    /// their pipeline files, whose changes show in the definitions of steps.
+    fn changed_files(&self) -> Result<Vec<String>, Error> {
+        let (old, new, context) = (self.old, self.new, &self.new.record().context);
+        let fresh = context.fresh_directory.as_ref().and_then(|directory| directory.files);
+        let before = old.load_snapshot(self.blobs, old.last_snapshot())?;
+        let current = new.load_snapshot(self.blobs, new.last_snapshot())?;
+        let used = new.load_snapshot(self.blobs, fresh.or(new.last_snapshot()))?;
+        let written = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written);
+        let pipelines = context.nested_files.keys().chain([&context.pipeline_file]).map(Path::new);
+        let ignored: HashSet<&Path> = written.chain(pipelines).collect();
+        let paths: BTreeSet<&Path> =
+            before.files().chain(current.files()).map(|(path, _)| path).collect();
+        let changed = paths.into_iter().filter(|path| match (before.get(path), used.get(path)) {
+            _ if ignored.contains(path) => false,
+            (Some(before), Some(used)) => !is_same(&before.kind, &used.kind),
+            (before, used) => before.is_some() != used.is_some(),
+        });
+        Ok(changed.map(display_path).collect())
+    }
+
+    /// An empty path stands for the whole run.
+    fn add(&mut self, path: &str, caveat: Caveat) {
+        self.caveats.entry((wildcard_path(path), caveat)).or_default().push(path.into());
+    }
+
+    /// Adds a caveat about some things, if there are any.
+    fn add_list<T: ToString>(
+        &mut self,
+        path: &str,
+        caveat: fn(String) -> Caveat,
+        items: impl IntoIterator<Item = T>,
+    ) {
+        let names = list(items);
+        if !names.is_empty() {
+            self.add(path, caveat(names));
+        }
+    }
+
+    fn finish(self) -> v1::GetReproductionReportResponse {
+        let mut report = self.report;
+        for (path, outputs) in self.outputs {
+            for (name, output) in outputs {
+                let (result, count, values) = match output {
+                    OutputComparison::Same if name == STATE => continue,
+                    OutputComparison::Same => {
+                        (ReproducedOutputResult::Same, &mut report.same_count, [None, None])
+                    }
+                    OutputComparison::Varies => {
+                        (ReproducedOutputResult::Varies, &mut report.varying_count, [None, None])
+                    }
+                    OutputComparison::Different(values) => {
+                        (ReproducedOutputResult::Different, &mut report.different_count, values)
+                    }
+                };
+                *count += 1;
+                if *count <= ITEMS_MAX as u64 {
+                    let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
+                    let [original, reproduced] = values.map(|text| text.map(truncated));
+                    let (step, result) = (format_step_path(&path), result.into());
+                    report.outputs.push(v1::ReproducedOutput {
+                        step,
+                        name,
+                        result,
+                        original,
+                        reproduced,
+                    });
+                }
+            }
+        }
+        let caveats =
+            self.caveats.into_iter().map(|((task, caveat), steps)| v1::ReproductionCaveat {
+                step: format_step_path(if let [step] = &steps[..] { step } else { &task }),
+                kind: caveat.kind().to_owned(),
+                message: caveat.to_string(),
+                prevents_verification: caveat.prevents_verification(),
+            });
+        report.caveats = caveats.collect();
+        report.caveats.sort_by_key(|caveat| !caveat.prevents_verification);
+        report.caveats.truncate(ITEMS_MAX);
+        report.set_verdict(if report.different_count > 0 {
+            ReproductionVerdict::Different
+        } else if report.caveats.iter().any(|caveat| caveat.prevents_verification) {
+            ReproductionVerdict::NotVerified
+        } else {
+            ReproductionVerdict::Same
+        });
+        report
+    }
+}
+
+/// The files and links that a step has left.
+fn written_files(trace: &Trace) -> BTreeMap<&TracedPath, &FileState> {
+    let writes = trace.writes.iter().filter(|write| {
+        matches!(
+            write.state,
+            FileState::File { .. } | FileState::Credential(_) | FileState::Link(_)
+        )
+    });
+    writes.map(|write| (&write.path, &write.state)).collect()
+}
+
+fn has_files(step: &RecordedTask) -> bool {
+    step.trace.as_ref().is_some_and(|trace| !written_files(trace).is_empty())
+}
+
+fn has_read(trace: &Trace, path: &TracedPath, state: &FileState) -> bool {
+    let mut observations = inputs::observations(&trace.inputs, path);
+    observations.any(|observed| matches!(observed, Observation::State(found) if found == state))
+}
+
+fn describe(state: &FileState) -> String {
+    match state {
+        FileState::File { hash, size, is_executable } => {
+            let mode = if *is_executable { ", executable" } else { "" };
+            format!("{hash:.12} ({}{mode})", display::format_bytes(*size))
+        }
+        FileState::Link(target) => format!("link to {}", String::from_utf8_lossy(target)),
+        _ => "credentials".to_owned(),
+    }
+}
+
+/// The versions of a step's software by name, with packages sorted last.
+fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool, String), String> {
+    let mut versions = BTreeMap::new();
+    let mut add = |name: &str, version| versions.insert((false, name.to_owned()), version);
+    let is_image = |key: &str| OutputKind::CodeIdentity.name_in(key) == Some(code_identity::IMAGE);
+    if let Some((_, image)) = node.outputs.iter().find(|(key, _)| is_image(key)) {
+        add("image", image.unquoted());
+    }
+    if let Some(HostEnvironment { os, architecture, python, .. }) = host {
+        add("OS", os);
+        add("architecture", architecture);
+        if let Some(python) = python {
+            add("Python", python.version);
+            versions.extend(python.packages.into_iter().map(|(name, it)| ((true, name), it)));
+        }
+    }
+    versions
+}
+
+/// The length and the checksum of what the last attempts of these steps have printed, for stdout
+/// and for stderr. Neither depends on how the text was cut into fragments.
+fn log_checksums(
+    runs: &dyn RunAccess,
+    run: &Recording,
+    steps: &BTreeSet<Arc<str>>,
+) -> Result<HashMap<Arc<str>, [(usize, u32); 2]>, Error> {
+    let mut checksums = HashMap::<_, [(usize, u32); 2]>::new();
+    for fragment in runs.logs(&run.record().run_id, LogQuery::default())? {
+        let LogFragment { path, attempt, stream, bytes, .. } = fragment?;
+        let is_last = run.run.steps.get(&path).is_some_and(|node| node.last_attempt() == attempt);
+        if is_last && steps.contains(&path) && !bytes.is_empty() {
+            let streams = checksums.entry(path).or_default();
+            let (length, checksum) = &mut streams[usize::from(stream == LogStream::Stderr)];
+            (*length, *checksum) =
+                (*length + bytes.len(), crc32c::crc32c_append(*checksum, &bytes));
+        }
+    }
+    Ok(checksums)
+}

@@ -1,0 +1,353 @@
+//! Checks what the steps of a reproduction have read: was it what the original found, and not what
+//! the original has left?
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs;
+use std::path::Path;
+use std::rc::Rc;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::NodeStatus;
+use dagmar_daemon::clock;
+use dagmar_storage::BlobSource;
+use dagmar_storage::trace::{
+    FileState, Input, Listing, Observation, SharedInputs, Trace, TracedPath,
+};
+use dagmar_storage::tree::Tree;
+
+use crate::reproduce::caveat::Caveat;
+use crate::reproduce::list;
+use crate::reproduce::recording::{RecordedTask, Recording, if_available};
+
+/// The start of the name of a state directory, which has Dagmar's own files.
+const STATE_DIR_PREFIX: &[u8] = b".dagmar";
+
+/// The file that marks a Python virtual environment.
+const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
+
+/// Visits the steps of a reproduction in the order in which they started.
+pub(super) struct InputAudit<'a> {
+    blobs: &'a dyn BlobSource,
+    old: &'a Recording,
+    /// Canonical. None on a cluster, whose coordinator cannot see the files of its workers.
+    working_tree: Option<&'a Path>,
+    is_in_place: bool,
+    with_changes: bool,
+    /// The paths that the original wrote, by the hashes that they got.
+    original_writes: HashMap<Digest, Vec<&'a Path>>,
+    /// The paths that either run wrote.
+    results: HashSet<&'a Path>,
+    /// The paths that the steps so far have written.
+    written: HashSet<&'a Path>,
+    snapshots: HashMap<Option<Digest>, Rc<Tree>>,
+    shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
+    /// The shared inputs that have been checked, with those of the original.
+    checked: HashSet<[Option<Digest>; 2]>,
+}
+
+/// What the original of one step found.
+struct Baseline<'a> {
+    trace: Option<&'a Trace>,
+    shared: Rc<SharedInputs>,
+    snapshot: Rc<Tree>,
+    /// Whether the step may have read what an earlier attempt of it has left.
+    was_repeated: bool,
+    has_same_salt: bool,
+}
+
+/// Why an input is reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Finding {
+    Contaminated,
+    UsedWorkingTree,
+    NotRestored,
+    NotRecorded,
+    Changed,
+    ChangedCredentials,
+    UncomparedCredentials,
+}
+
+impl<'a> InputAudit<'a> {
+    pub fn new(
+        blobs: &'a dyn BlobSource,
+        [old, new]: [&'a Recording; 2],
+        working_tree: Option<&'a Path>,
+        with_changes: bool,
+    ) -> Self {
+        let mut original_writes = HashMap::<_, Vec<_>>::new();
+        for step in &old.steps {
+            let writes = step.trace.iter().flat_map(|trace| &trace.writes);
+            let writes = writes.filter_map(|it| Some((it.state.hash()?, it.path.as_path())));
+            let artifacts = step.artifacts.iter().filter(|_| step.complete_trace().is_none());
+            let artifacts = artifacts.filter_map(|it| Some((it.content()?.hash, &*it.path)));
+            for (hash, path) in writes.chain(artifacts) {
+                original_writes.entry(hash).or_default().push(path);
+            }
+        }
+        let results = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written).collect();
+        let is_in_place = new.record().context.code_snapshot.is_none();
+        let (written, snapshots, shared, checked) = Default::default();
+        InputAudit {
+            blobs,
+            old,
+            working_tree,
+            is_in_place,
+            with_changes,
+            original_writes,
+            results,
+            written,
+            snapshots,
+            shared,
+            checked,
+        }
+    }
+
+    /// Passes a step that kept its result. Its files count as written, since it is reported itself.
+    pub fn skip(&mut self, step: &'a RecordedTask) {
+        self.written.extend(step.written());
+    }
+
+    pub fn check(
+        &mut self,
+        step: &'a RecordedTask,
+        original: Option<&'a RecordedTask>,
+    ) -> Result<Vec<Caveat>, Error> {
+        let mut caveats = Vec::new();
+        if let Some(trace) = step.complete_trace() {
+            let baseline = self.baseline(original, trace)?;
+            let pair = [baseline.trace.and_then(|it| it.shared_inputs), trace.shared_inputs];
+            let shared =
+                if self.checked.insert(pair) { self.shared(Some(trace))? } else { Rc::default() };
+            let has_new_failure = step.node.status == NodeStatus::Failed
+                && original.is_some_and(|it| it.node.status == NodeStatus::Succeeded);
+            let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
+            for input in trace.inputs.iter().chain(&shared.0) {
+                if let Some(finding) = self.examine(input, &baseline) {
+                    findings.entry(finding).or_default().insert(&input.path);
+                }
+            }
+            for write in trace.writes.iter().filter(|it| self.in_working_tree(&it.path).is_some()) {
+                findings.entry(Finding::UsedWorkingTree).or_default().insert(&write.path);
+            }
+            caveats
+                .extend(findings.into_iter().map(|(finding, paths)| finding.caveat(list(paths))));
+            if has_new_failure && baseline.trace.is_none() && self.is_in_place {
+                caveats.push(Caveat::UnknownInputs);
+            }
+        }
+        self.skip(step);
+        Ok(caveats)
+    }
+
+    fn examine(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
+        let Input { path, observed } = input;
+        if self.written.contains(path.as_path()) {
+            return None;
+        }
+        if let Observation::State(FileState::Credential(_)) = observed {
+            return match baseline.has_observed(input).filter(|_| baseline.has_same_salt) {
+                Some(is_same) => (!is_same).then_some(Finding::ChangedCredentials),
+                None => Some(Finding::UncomparedCredentials),
+            };
+        }
+        let suspicion = match self.in_working_tree(path) {
+            Some((root, relative)) => self.examine_working_tree(root, relative, observed, baseline),
+            None if path.is_in_project() => self.examine_project(input, baseline),
+            None => self.examine_outside(input, baseline),
+        };
+        let is_expected = self.with_changes && path.is_in_project();
+        let is_changed = !is_expected && baseline.has_observed(input) == Some(false);
+        suspicion.or(is_changed.then_some(Finding::Changed))
+    }
+
+    /// Without a trace of the original, only the snapshot shows what the step may find.
+    fn examine_project(
+        &self,
+        Input { path, observed }: &Input,
+        baseline: &Baseline<'_>,
+    ) -> Option<Finding> {
+        if !self.is_in_place
+            || self.with_changes
+            || baseline.trace.is_some() && !baseline.was_repeated
+        {
+            return None;
+        }
+        let path = path.as_path();
+        let recorded = baseline.snapshot.get(path).and_then(|entry| entry.content());
+        match (observed, recorded) {
+            (Observation::State(FileState::Absent), Some(_)) => {
+                (!self.results.contains(path)).then_some(Finding::NotRestored)
+            }
+            (Observation::State(FileState::Absent), None) => {
+                let exists = self.working_tree.is_some_and(|root| root.join(path).exists());
+                let is_input = baseline.trace.is_none() && !self.results.contains(path);
+                (exists && is_input && baseline.snapshot.below(path).is_empty())
+                    .then_some(Finding::NotRecorded)
+            }
+            // The step had another version, and the file is no result: a retry has changed it.
+            (_, Some(file)) if !self.results.contains(path) => {
+                (content_hash(observed)? != file.hash).then_some(Finding::Changed)
+            }
+            (_, file) => {
+                let is_recorded = Some(content_hash(observed)?) == file.map(|file| file.hash);
+                (!is_recorded).then_some(Finding::Contaminated)
+            }
+        }
+    }
+
+    /// A step reaches the working tree through an absolute path or an editable package. That is
+    /// harmless only for a file that is as the original found it.
+    fn examine_working_tree(
+        &self,
+        root: &Path,
+        relative: &Path,
+        observed: &Observation,
+        baseline: &Baseline<'_>,
+    ) -> Option<Finding> {
+        let hash = content_hash(observed)?;
+        if self.results.contains(relative) {
+            return Some(Finding::UsedWorkingTree);
+        }
+        let in_snapshot = baseline.snapshot.get(relative).and_then(|entry| entry.content());
+        let has_hash = |path: &Path| {
+            baseline.observations(&TracedPath::new(path)).any(|it| content_hash(it) == Some(hash))
+        };
+        let is_harmless = in_snapshot.is_some_and(|file| file.hash == hash)
+            || has_hash(relative)
+            || has_hash(&root.join(relative))
+            || is_in_virtual_environment(&root.join(relative));
+        // With changes, the working tree is the code that is tried.
+        let is_tried = self.with_changes && in_snapshot.is_some();
+        (!is_harmless && !is_tried).then_some(Finding::UsedWorkingTree)
+    }
+
+    fn examine_outside(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
+        let (path, hash) = (input.path.as_path(), content_hash(&input.observed)?);
+        // A relative path is in the original's project, wherever that is.
+        let mut writes = self.original_writes.get(&hash).into_iter().flatten();
+        let was_input = baseline.has_observed(input) == Some(true);
+        if writes.any(|written| path == *written || !was_input && path.ends_with(written)) {
+            return Some(Finding::Contaminated);
+        }
+        // What untraced steps have written shows only in its time.
+        let has_untraced = || self.old.steps.iter().any(|step| step.complete_trace().is_none());
+        let (record, root) = (self.old.record(), self.working_tree?);
+        // What is left of the working tree here is the state directory.
+        if path.starts_with(root) {
+            return None;
+        }
+        let modified = fs::symlink_metadata(path).and_then(|it| it.modified()).ok()?;
+        let first = record.context.first_submit_time.filter(|_| record.generation > 0);
+        if modified < clock::system(first.unwrap_or(record.submitted_at)) {
+            None
+        } else if modified <= clock::system(record.ended_at?) {
+            (has_untraced() && !is_in_virtual_environment(path)).then_some(Finding::Contaminated)
+        } else {
+            baseline.trace.is_none().then_some(Finding::Changed)
+        }
+    }
+
+    /// The working tree and the path in it, if the path is there and is not Dagmar's own.
+    fn in_working_tree<'p>(&self, path: &'p TracedPath) -> Option<(&'a Path, &'p Path)> {
+        let root = self.working_tree?;
+        let relative = path.as_path().strip_prefix(root).ok()?;
+        let is_own = relative.as_os_str().as_encoded_bytes().starts_with(STATE_DIR_PREFIX);
+        (!is_own).then_some((root, relative))
+    }
+
+    fn baseline(
+        &mut self,
+        original: Option<&'a RecordedTask>,
+        new: &Trace,
+    ) -> Result<Baseline<'a>, Error> {
+        let trace = original.and_then(RecordedTask::complete_trace);
+        let root = original.map_or(self.old.last_snapshot(), |step| self.old.snapshot_of(step));
+        if !self.snapshots.contains_key(&root) {
+            let loaded = root.map(|root| Tree::load_root(self.blobs, root)).transpose();
+            self.snapshots.insert(root, Rc::new(if_available(loaded)?.unwrap_or_default()));
+        }
+        Ok(Baseline {
+            trace,
+            shared: self.shared(trace)?,
+            snapshot: self.snapshots[&root].clone(),
+            was_repeated: original.is_some_and(|step| step.node.attempts.len() > 1),
+            has_same_salt: trace.is_some_and(|trace| trace.key.salt == new.key.salt),
+        })
+    }
+
+    fn shared(&mut self, trace: Option<&Trace>) -> Result<Rc<SharedInputs>, Error> {
+        let Some(trace) = trace else { return Ok(Rc::default()) };
+        if !self.shared.contains_key(&trace.shared_inputs) {
+            let loaded = if_available(trace.load_shared_inputs(self.blobs))?;
+            self.shared.insert(trace.shared_inputs, Rc::new(loaded));
+        }
+        Ok(self.shared[&trace.shared_inputs].clone())
+    }
+}
+
+impl Baseline<'_> {
+    fn observations<'s>(
+        &'s self,
+        path: &TracedPath,
+    ) -> impl Iterator<Item = &'s Observation> + use<'s> {
+        let own = self.trace.map_or(&[][..], |trace| &trace.inputs);
+        observations(own, path).chain(observations(&self.shared.0, path))
+    }
+
+    /// Whether the original made the same observation; None if it made none of this kind.
+    fn has_observed(&self, Input { path, observed }: &Input) -> Option<bool> {
+        let compare = |recorded: &Observation| match (recorded, observed) {
+            (Observation::Listing(old), Observation::Listing(new)) => {
+                // A snapshot lacks `.git` and the like.
+                let names = |listing: &Listing| {
+                    let names = listing.names.iter().filter(|it| !it.as_bytes().starts_with(b"."));
+                    names.filter(|it| old.counts(it) && new.counts(it)).cloned().collect::<Vec<_>>()
+                };
+                Some(names(old) == names(new))
+            }
+            (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
+            _ => Some(match (content_hash(recorded), content_hash(observed)) {
+                (None, None) => recorded == observed,
+                (old, new) => old == new,
+            }),
+        };
+        self.observations(path).filter_map(compare).max()
+    }
+}
+
+impl Finding {
+    fn caveat(self, paths: String) -> Caveat {
+        match self {
+            Finding::Contaminated => Caveat::Contaminated(paths),
+            Finding::UsedWorkingTree => Caveat::UsedWorkingTree(paths),
+            Finding::NotRestored => Caveat::NotRestored(paths),
+            Finding::NotRecorded => Caveat::NotRecorded(paths),
+            Finding::Changed => Caveat::ChangedInputs(paths),
+            Finding::ChangedCredentials => Caveat::ChangedCredentials(paths),
+            Finding::UncomparedCredentials => Caveat::UncomparedCredentials(paths),
+        }
+    }
+}
+
+/// The observations of one path among sorted inputs.
+pub(super) fn observations<'i>(
+    inputs: &'i [Input],
+    path: &TracedPath,
+) -> impl Iterator<Item = &'i Observation> + use<'i> {
+    let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
+    rest[..rest.partition_point(|input| input.path == *path)].iter().map(|input| &input.observed)
+}
+
+/// Such an environment is compared by its packages. The original run may have built it.
+fn is_in_virtual_environment(path: &Path) -> bool {
+    path.ancestors().skip(1).any(|parent| parent.join(VIRTUAL_ENVIRONMENT_MARKER).exists())
+}
+
+fn content_hash(observed: &Observation) -> Option<Digest> {
+    match observed {
+        Observation::State(state) => state.hash(),
+        Observation::Module(hash) => Some(*hash),
+        Observation::AbsentOrEmpty | Observation::Listing(_) => None,
+    }
+}

@@ -1,0 +1,161 @@
+//! The recorded results that the steps of a reproduction return instead of running.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::context::Reproduction;
+use dagmar_common::error::Error;
+use dagmar_common::graph::{
+    CompositeMode, Function, Graph, NodeKind, Replay, ReplayMode, Task, TaskCommand,
+};
+use dagmar_common::ids::{Digest, TaskNo};
+use dagmar_common::lease::{ExitReason, OutputValue};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
+use dagmar_common::value::Value;
+use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
+
+use super::recording::Recording;
+use super::{remove_tracking, task_at};
+use crate::archive::Archive;
+
+/// Turns approvals into tasks that repeat the recorded decisions.
+pub(super) fn replay_approvals(graph: &mut Graph, reproduction: &Reproduction) {
+    if graph.approvals.is_empty() {
+        return;
+    }
+    // With changes, no step behind an approval can have side effects.
+    let mode = if reproduction.with_changes { ReplayMode::Optional } else { ReplayMode::Required };
+    let task = TaskNo(graph.tasks.len() as u32);
+    graph.tasks.push(Task {
+        function: Function::Process(TaskCommand::Argv(vec!["false".to_owned()])),
+        // The context of the run names the results.
+        replay: Some(Replay { results: Digest::default(), mode }),
+        ..Task::default()
+    });
+    for section in &mut graph.sections {
+        section.map_kinds(|kind| match kind {
+            NodeKind::Approval(_) => NodeKind::Task(task),
+            other => other,
+        });
+    }
+    graph.approvals.clear();
+}
+
+/// The results of the steps that a reproduction with this graph may replay.
+pub(super) fn collect(
+    archive: &Archive,
+    recording: &Recording,
+    graph: &Graph,
+    reproduction: &Reproduction,
+) -> Result<RecordedResults, Error> {
+    let (record, labels) = (recording.record(), frame_labels(archive)?);
+    let mut recorded_graph = recording.run.graph.clone();
+    remove_tracking(&mut recorded_graph, &record.context);
+    let mut results = RecordedResults {
+        run: record.run_id.to_string(),
+        parameters: fingerprints(&record.initial_parameters),
+        ..RecordedResults::default()
+    };
+    for node in recording.run.steps.values() {
+        // The original's steps that were generated are not in a newer graph yet.
+        let task = task_at(graph, &node.path).or_else(|| {
+            task_at(&recorded_graph, &node.path).filter(|_| graph.may_contain(&node.path))
+        });
+        let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some());
+        let Some(mut step) = result_of(node).filter(|_| may_replay) else { continue };
+        let frames =
+            node.path.match_indices('.').filter_map(|(end, _)| labels.get(&node.path[..end]));
+        step.items = frames.cloned().collect();
+        let composites = enclosing(&recorded_graph, &node.path);
+        step.index_names = composites.iter().filter_map(|mode| index_name(mode)).collect();
+        step.is_redefined =
+            reproduction.with_changes && is_redefined([&recorded_graph, graph], node);
+        results.steps.insert(node.path.clone(), step);
+    }
+    if !results.steps.is_empty() {
+        let outputs = recording.run.steps.values().flat_map(|node| &node.outputs);
+        let values = record.initial_parameters.iter().chain(outputs);
+        let values = values.filter(|(key, _)| !OutputKind::of(key).is_log_only());
+        results.known_values = values.map(|(key, value)| fingerprint(key, value)).collect();
+    }
+    Ok(results)
+}
+
+/// None for a step that has no result.
+fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
+    let attempt = node.attempts.last();
+    let failure = match node.status {
+        NodeStatus::Succeeded => None,
+        NodeStatus::Failed => Some(attempt.and_then(|it| it.reason).unwrap_or(ExitReason::Code(1))),
+        _ => return None,
+    };
+    let outputs = node.outputs.iter().filter(|(key, _)| !OutputKind::CacheStatus.matches(key));
+    let outputs = outputs.map(|(key, value)| OutputValue {
+        key: key.clone(),
+        value: value.clone(),
+        source: node.source_of(key),
+    });
+    let inputs = attempt.map(|attempt| fingerprints(&attempt.parameters)).unwrap_or_default();
+    Some(RecordedStep { failure, outputs: outputs.collect(), inputs, ..RecordedStep::default() })
+}
+
+/// Whether the step would compute something else. Its resources and retry policy do not count.
+fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
+    let (old_task, new_task) = match [old, new].map(|graph| task_at(graph, &node.path)) {
+        [Some(old), Some(new)] => (old, new),
+        // A generated step is defined by a value, which its step may generate differently now.
+        [Some(_), None] => return true,
+        [None, _] => return node.approval.is_none(),
+    };
+    let items = |graph| {
+        let maps = enclosing(graph, &node.path).into_iter().filter_map(|mode| match mode {
+            CompositeMode::Map { items, .. } => Some(items),
+            _ => None,
+        });
+        maps.collect::<Vec<_>>()
+    };
+    old_task.function != new_task.function
+        || old_task.arguments != new_task.arguments
+        || old_task.environment != new_task.environment
+        || old_task.returns != new_task.returns
+        || old_task.catalog != new_task.catalog
+        || items(old) != items(new)
+}
+
+/// The composites around a step, outermost first.
+fn enclosing<'g>(graph: &'g Graph, path: &str) -> Vec<&'g CompositeMode> {
+    let components = graph.resolve_path(path).unwrap_or_default().into_iter();
+    let modes = components.filter_map(|it| match graph.section(it.section).kind(it.node) {
+        NodeKind::Composite(composite) => Some(&graph.composite(composite).mode),
+        _ => None,
+    });
+    modes.collect()
+}
+
+fn index_name(mode: &CompositeMode) -> Option<String> {
+    match mode {
+        CompositeMode::Map { index_as, .. } | CompositeMode::Loop { index_as, .. } => {
+            index_as.clone()
+        }
+        _ => None,
+    }
+}
+
+fn fingerprints(values: &[(Arc<str>, Value)]) -> BTreeMap<Arc<str>, Digest> {
+    values.iter().map(|(key, value)| (key.clone(), fingerprint(key, value))).collect()
+}
+
+/// The labels of items, by the paths of their frames.
+fn frame_labels(archive: &Archive) -> Result<BTreeMap<Arc<str>, Arc<str>>, Error> {
+    let mut labels = BTreeMap::new();
+    for entry in archive.entries() {
+        unfold(entry?, &mut |entry| {
+            if let RunLogEntry::Frame(frame) = entry {
+                labels.insert(frame.path, frame.label);
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    Ok(labels)
+}

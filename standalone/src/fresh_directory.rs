@@ -1,0 +1,138 @@
+//! The directory in which a run with recorded code runs in place, instead of the working tree.
+//!
+//! It is part of the run's live directory, so it survives an interruption and ends with the run.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::context::FreshDirectory;
+use dagmar_common::data::{display_path, is_plain_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_storage::tree::{Existing, Tree, Unpacker, escapes_directory};
+use dagmar_storage::{BlobSource, files, hash, regular_file};
+
+use crate::live_directory::LiveRun;
+
+const DIRECTORY: &str = "project";
+
+/// A file of its own, so that a step that deletes the directory does not lead `resume` to the
+/// working tree.
+const MARKER: &str = "fresh";
+
+/// The directory in which steps without a code snapshot run.
+pub(crate) fn steps_directory(live: &LiveRun) -> PathBuf {
+    if live.dir().join(MARKER).exists() {
+        live.dir().join(DIRECTORY)
+    } else {
+        live.project().to_owned()
+    }
+}
+
+pub(crate) fn create(
+    blobs: &dyn BlobSource,
+    live: &LiveRun,
+    contents: &FreshDirectory,
+) -> Result<(), Error> {
+    files::replace_durably(&live.dir().join(MARKER), b"")?;
+    fill(blobs, contents, live.project(), &live.dir().join(DIRECTORY))
+}
+
+fn fill(
+    blobs: &dyn BlobSource,
+    contents: &FreshDirectory,
+    working_tree: &Path,
+    directory: &Path,
+) -> Result<(), Error> {
+    let tree = contents.files.map(|root| Tree::load_root(blobs, root)).transpose()?;
+    let entries = tree.unwrap_or_default().into_entries().into_iter();
+    let (stored, hashed): (Vec<_>, Vec<_>) =
+        entries.partition(|entry| entry.content().is_none_or(|content| content.is_available()));
+    Unpacker::new(blobs, Existing::ReplaceAll).unpack(&Tree::new(stored)?, directory)?;
+    let directory =
+        directory.canonicalize().map_err(|it| Error::storage("find", directory, &it))?;
+
+    for (path, content) in Tree::new(hashed)?.files() {
+        let (from, to) = (working_tree.join(path), new_path(&directory, path)?);
+        let copied = copy(&from, &to, if content.is_executable { 0o777 } else { 0o666 });
+        let found = copied.and_then(|()| hash(File::open(&to)?));
+        if found.map_err(|error| Error::storage("copy", &from, &error))? != content.hash {
+            let message = format!("{} has changed, and is not stored", display_path(path));
+            return Err(Error::new(Code::FilesMissing, message));
+        }
+    }
+    for path in &contents.credential_paths {
+        copy_credentials(working_tree, &directory, Path::new(path))?;
+    }
+    for (path, target) in &contents.links {
+        let link = new_path(&directory, Path::new(path))?;
+        symlink(target, &link).map_err(|error| Error::storage("create", &link, &error))?;
+    }
+    Ok(())
+}
+
+/// Copies a file or a directory, unless the working tree lacks it or the snapshot has it.
+fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Result<(), Error> {
+    let from = working_tree.join(path);
+    if from.is_file() {
+        return match copy(&from, &new_path(directory, path)?, 0o600) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::AlreadyExists | ErrorKind::PermissionDenied
+                ) =>
+            {
+                Ok(())
+            }
+            copied => copied.map_err(|error| Error::storage("copy", &from, &error)),
+        };
+    }
+    // A link to a directory could lead in a circle.
+    let entries = fs::read_dir(&from).into_iter().flatten().flatten();
+    let mut entries = entries.filter(|it| !(it.path().is_symlink() && it.path().is_dir()));
+    entries.try_for_each(|it| copy_credentials(working_tree, directory, &path.join(it.file_name())))
+}
+
+/// Creates the parents of a path in the canonical `directory`. The path may come from an imported
+/// run, so it must not lead elsewhere.
+fn new_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
+    let location = directory.join(path);
+    let nearest = location.ancestors().skip(1).find_map(|parent| parent.canonicalize().ok());
+    if !is_plain_path(path) || !nearest.is_some_and(|parent| parent.starts_with(directory)) {
+        return Err(escapes_directory(path));
+    }
+    files::create_dir_all(location.parent().unwrap_or(directory))?;
+    Ok(location)
+}
+
+/// Makes a reflink where the file system can, but never a hard link, through which a step would
+/// change the user's file.
+fn copy(from: &Path, to: &Path, mode: u32) -> io::Result<()> {
+    let mut from = regular_file::open(from)?;
+    let mut to = File::options().write(true).create_new(true).mode(mode).open(to)?;
+    io::copy(&mut from, &mut to).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_storage::NoBlobs;
+
+    use super::*;
+
+    #[test]
+    fn nothing_is_created_outside_the_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let outside = temp.path().join("outside");
+        fs::create_dir(&outside).unwrap();
+        let target = outside.display().to_string();
+        for (name, path) in [("dots", "../outside/x"), ("link", "a/x")] {
+            let links = [("a".to_owned(), target.clone()), (path.to_owned(), "y".to_owned())];
+            let contents = FreshDirectory { links: links.into(), ..FreshDirectory::default() };
+            let error =
+                fill(&NoBlobs, &contents, temp.path(), &temp.path().join(name)).unwrap_err();
+            assert_eq!(error.code, Code::BadProject);
+        }
+        assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+    }
+}

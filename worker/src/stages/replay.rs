@@ -1,0 +1,286 @@
+//! Steps of a reproduction that return their recorded result instead of running (decision 0066).
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::display_path;
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Function, Replay, ReplayMode, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Outcome, OutputValue, StartTrial, TrialStatus};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::display::artifact_name;
+use dagmar_common::step_path::format_step_reference;
+use dagmar_common::value::Value;
+use dagmar_storage::replay::{RecordedResults, RecordedStep, ReplayStatus, fingerprint};
+use dagmar_storage::trace::{
+    Comparison, FileHashes, FileState, Input, KeyPart, LiveFiles, Observation, Restoration, Trace,
+    Write,
+};
+use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
+use dagmar_supervisor::sync::lock;
+use rustix::io::Errno;
+
+use super::task_directory;
+use super::workspaces::{PreparedWorkspace, Workspaces};
+use crate::executor::spawn_failure_outcome;
+use crate::run_as;
+use crate::task::parameters;
+
+/// The limit of each list in the status of a step.
+const LISTED_MAX: usize = 20;
+
+/// The results of the latest reproduction, which all of its steps need.
+#[derive(Default)]
+pub(super) struct Replays(Mutex<Option<(Digest, Arc<Recording>)>>);
+
+struct Recording {
+    results: RecordedResults,
+    hashes: FileHashes,
+    /// The comparisons of inputs that several traces share, by their blob.
+    shared: Mutex<HashMap<Digest, Comparison>>,
+}
+
+type Prepared = Result<Option<PreparedWorkspace>, Error>;
+
+impl Workspaces {
+    /// Prepares a trial, and breaks with its outcome if it must not run.
+    pub(super) fn prepare_or_replay(&self, start: &StartTrial) -> ControlFlow<Outcome, Prepared> {
+        let Some(replay) = start.task.replay else {
+            return ControlFlow::Continue(self.prepare(start));
+        };
+        let prepared = self.prepare(start);
+        let workspace = prepared.as_ref().ok().and_then(|it| Some(&*it.as_ref()?.path));
+        let replayed = match &prepared {
+            Ok(_) => self.replay(start, replay, Ok(workspace.unwrap_or(&self.root))),
+            // For example, a changed step no longer stores a file that this one gets.
+            Err(error)
+                if replay.mode == ReplayMode::Optional && !super::is_staging_failure(error) =>
+            {
+                self.replay(start, replay, Err(error))
+            }
+            Err(_) => Ok(None),
+        };
+        let Some(replayed) = replayed.transpose() else { return ControlFlow::Continue(prepared) };
+        workspace.iter().for_each(|path| self.remove(path));
+        replayed.map_or_else(|error| ControlFlow::Continue(Err(error)), ControlFlow::Break)
+    }
+
+    /// None if the trial runs. `project` is where it would, or the reason why it could not.
+    fn replay(
+        &self,
+        start: &StartTrial,
+        Replay { results, mode }: Replay,
+        project: Result<&Path, &Error>,
+    ) -> Result<Option<Outcome>, Error> {
+        let recording = self.recording(results)?;
+        let (run, path) = (&recording.results.run, &start.name.path);
+        let not_run =
+            |text: &str| spawn_failure_outcome(start.fence, text, Errno::PERM.raw_os_error());
+        let succeeded = |mut outputs: Vec<OutputValue>, status: ReplayStatus| {
+            outputs.push(status.to_output(format_step_reference(run, path)));
+            outputs.sort_by(|a, b| a.key.cmp(&b.key));
+            outputs.dedup_by(|a, b| a.key == b.key);
+            Outcome { status: TrialStatus::Succeeded, outputs, ..not_run("") }
+        };
+        let Some(step) = recording.results.steps.get(path) else {
+            return Ok(match mode {
+                ReplayMode::IfUnaffected => None,
+                ReplayMode::Optional => Some(succeeded(Vec::new(), ReplayStatus::default())),
+                ReplayMode::Required => {
+                    Some(not_run(&format!("not run, and {run} has no result for this step")))
+                }
+            });
+        };
+        if let Some(reason) = step.failure {
+            let outcome = not_run(&format!("not run; this step failed in {run}"));
+            let (status, outputs) = (TrialStatus::Failed(reason), step.outputs.clone());
+            let failed = Outcome { status, outputs, ..outcome };
+            return Ok((mode != ReplayMode::IfUnaffected).then_some(failed));
+        }
+
+        let trace = step.outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
+        let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
+        let mut changes = changed_values(start, &recording.results, step, trace.as_ref());
+        if step.is_redefined {
+            changes.insert(0, "its definition changed".to_owned());
+        }
+        match (project, &trace) {
+            (Ok(project), Some(trace)) => {
+                changes.extend(self.changed_files(&recording, trace, project)?);
+            }
+            (Ok(_), None) => {}
+            (Err(error), _) => changes.push(error.message.clone()),
+        }
+        let is_unaffected = changes.is_empty() && trace.as_ref().is_some_and(Trace::is_complete);
+        if mode == ReplayMode::IfUnaffected && !is_unaffected {
+            return Ok(None);
+        }
+        // In a copy of the project, later steps get only artifacts, and fetch them themselves.
+        let mut unrestored = Vec::new();
+        if self.is_in_place(start) {
+            unrestored = self.restore_recorded(start, &recording, step, trace.as_ref())?;
+        }
+        changes.truncate(LISTED_MAX);
+        unrestored.truncate(LISTED_MAX);
+        let status = ReplayStatus { is_recorded: true, changes, unrestored };
+        Ok(Some(succeeded(step.outputs.clone(), status)))
+    }
+
+    fn recording(&self, blob: Digest) -> Result<Arc<Recording>, Error> {
+        let mut latest = lock(&self.replays.0);
+        if let Some((_, recording)) = latest.as_ref().filter(|(known, _)| *known == blob) {
+            return Ok(recording.clone());
+        }
+        let (results, (hashes, shared)) = (RecordedResults::load(self, blob)?, Default::default());
+        Ok(latest.insert((blob, Arc::new(Recording { results, hashes, shared }))).1.clone())
+    }
+
+    /// Credentials do not count: like variables, they belong to the caller.
+    fn changed_files(
+        &self,
+        recording: &Recording,
+        trace: &Trace,
+        project: &Path,
+    ) -> Result<Vec<String>, Error> {
+        let view = LiveFiles { project, hashes: &recording.hashes };
+        let compare = |inputs: &[Input]| {
+            let inputs = inputs
+                .iter()
+                .filter(|it| !matches!(it.observed, Observation::State(FileState::Credential(_))));
+            // The paths come from a submitter, and may name files that only this process can read.
+            run_as::impersonate(|| Comparison::of(inputs, &view, None))
+        };
+        let mut comparison = compare(&trace.inputs);
+        if let Some(blob) = trace.shared_inputs {
+            let known = lock(&recording.shared).get(&blob).cloned();
+            let shared = match known {
+                Some(shared) => shared,
+                None => compare(&trace.load_shared_inputs(self)?.0),
+            };
+            lock(&recording.shared).insert(blob, shared.clone());
+            comparison.merge(shared);
+        }
+        let unknown = comparison.unknown.iter().map(|path| format!("{path} cannot be checked"));
+        Ok(comparison.changes.iter().map(ToString::to_string).chain(unknown).collect())
+    }
+
+    /// Writes what the step left in the project, and returns the paths that are not stored.
+    fn restore_recorded(
+        &self,
+        start: &StartTrial,
+        recording: &Recording,
+        step: &RecordedStep,
+        trace: Option<&Trace>,
+    ) -> Result<Vec<String>, Error> {
+        let mut unrestored = BTreeSet::new();
+        if let Some(trace) = trace {
+            let stored = trace.load_written_files(self)?;
+            let is_restorable = |write: &Write| match &write.state {
+                FileState::Absent | FileState::Directory | FileState::Link(_) => true,
+                _ => stored.get(write.path.as_path()).and_then(|it| it.content()).is_some_and(
+                    |content| content.is_available() && write.state.hash() == Some(content.hash),
+                ),
+            };
+            let writes = trace.writes.iter().filter(|write| write.path.is_in_project()).cloned();
+            let (writes, lost): (Vec<_>, Vec<_>) = writes.partition(is_restorable);
+            unrestored.extend(lost.iter().map(|write| write.path.to_string()));
+            let view = LiveFiles { project: &self.root, hashes: &recording.hashes };
+            // The directory was made for this run, so nothing in it can be lost.
+            match Restoration::plan((&writes, &stored), &view, None, &|_, _| true) {
+                Ok(restoration) => restoration.apply(self, &self.root)?,
+                Err(_) => unrestored.extend(writes.iter().map(|write| write.path.to_string())),
+            }
+        }
+        let artifacts =
+            step.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
+        let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
+        let (stored, lost): (Vec<_>, Vec<_>) = entries
+            .into_entries()
+            .into_iter()
+            .partition(|entry| entry.content().is_none_or(|content| content.is_available()));
+        let directory = task_directory(&start.task, &self.root);
+        let lost = lost.iter().filter(|entry| !directory.join(&entry.path).exists());
+        unrestored.extend(lost.map(|entry| display_path(&entry.path)));
+        // A `working_dir` can leave the directory, and then has files of the user.
+        let inside = start.task.environment.working_dir.as_deref().unwrap_or_default();
+        if !tree::stays_inside(Path::new(""), Path::new(inside)) {
+            unrestored.extend(stored.iter().map(|entry| display_path(&entry.path)));
+        } else if !stored.is_empty() {
+            Unpacker::new(self, Existing::ReplaceFiles).unpack(&Tree::new(stored)?, &directory)?;
+        }
+        Ok(unrestored.into_iter().collect())
+    }
+}
+
+/// Describes the parameters and artifacts that the step did not have in the original.
+fn changed_values(
+    start: &StartTrial,
+    results: &RecordedResults,
+    step: &RecordedStep,
+    trace: Option<&Trace>,
+) -> Vec<String> {
+    let (task, maps) = (&start.task, &start.name.maps);
+    let is_known =
+        |key: &str, value: &Value| results.known_values.contains(&fingerprint(key, value));
+    let key = trace.map(|trace| &trace.key.parts);
+    let is_function = matches!(task.function, Function::Process(TaskCommand::Python(_)));
+    // The key of a cached function names the parameters that it takes or asks for.
+    let arguments = key.filter(|key| {
+        is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
+    });
+    let is_used =
+        |name: &str| arguments.is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())));
+    let fetches_artifacts =
+        key.is_some_and(|key| key.keys().any(|part| matches!(part, KeyPart::Artifacts(_))));
+    let has_same_lists = || {
+        let lists = parameters::map_scope(&start.scope, maps).map(|it| parameters::lists(it, maps));
+        lists.iter().flatten().all(|(name, list)| is_known(name, list))
+    };
+
+    let mut given = parameters::Parameters::new();
+    parameters::for_each_given(start, &mut |key, value| {
+        _ = given.insert(key.clone(), value.clone())
+    });
+    let mut changes = Vec::new();
+    for (key, value) in &given {
+        let recorded = step.inputs.get(key).map(|it| *it == fingerprint(key, value));
+        if let Some(artifact) = Artifact::from_output(key, value) {
+            if !recorded.unwrap_or_else(|| !fetches_artifacts || is_known(key, value)) {
+                changes.push(format!("artifact {} changed", artifact_name(&artifact)));
+            }
+            continue;
+        }
+        let is_same = if maps.iter().any(|names| names.items.contains(key)) {
+            let is_label = |label: &Arc<str>| **label == *value.unquoted();
+            step.items.iter().any(is_label) || has_same_lists()
+        } else {
+            !is_used(key)
+                || step.index_names.iter().any(|name| **name == **key)
+                || recorded.unwrap_or_else(|| is_known(key, value))
+        };
+        if !is_same {
+            changes.push(format!("parameter {key} changed"));
+        }
+    }
+    let initial = results.parameters.keys().filter(|_| task.arguments.is_none());
+    // Placeholders are recorded for a step with `with`, but are not in its scope.
+    let recorded =
+        step.inputs.keys().filter(|it| task.arguments.is_none() || OutputKind::File.matches(it));
+    let removed: BTreeSet<_> =
+        initial.chain(recorded).filter(|it| start.scope.get(it).is_none()).collect();
+    for key in removed {
+        match OutputKind::File.name_in(key) {
+            Some(name) => {
+                let name = name.split_once("//").map_or(name, |(directory, _)| directory);
+                changes.push(format!("artifact {name} changed"));
+            }
+            None if is_used(key) => changes.push(format!("parameter {key} was removed")),
+            None => {}
+        }
+    }
+    changes
+}
