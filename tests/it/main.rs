@@ -12,6 +12,7 @@ mod export;
 mod integrations;
 mod pipelines;
 mod recovery;
+mod reproduce;
 mod retry;
 mod sdk;
 mod security;

@@ -159,11 +159,14 @@ fn check_retagged_image(engine: &Engine) {
     assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app changed\n");
     dagmar("run --run-id new");
     assert_eq!(project.run_log("new").expect("the run has a log")["parameters"]["v"], 2);
-    let rerun = dagmar("reproduce old");
-    assert_eq!(rerun.code, Some(0), "{rerun:?}");
+    let rerun = dagmar("reproduce old -v");
+    assert!(rerun.out.contains("a  output v  identical"), "{rerun:?}");
     sh("docker rmi tools:1");
     let rerun = dagmar("reproduce old");
-    assert!(rerun.code == Some(1) && rerun.err.contains("image of a"), "{rerun:?}");
+    assert!(
+        rerun.code == Some(1) && rerun.out.contains("a  note: ran in another environment: image"),
+        "{rerun:?}"
+    );
 }
 
 #[test]

@@ -166,7 +166,5 @@ fn a_bundle_includes_the_project_files() {
     project.write("job.sh", "echo another job\n");
     let output = transfer("good");
     assert!(output.contains("changed since the run: file job.sh"), "{output}");
-    let refused = other.dagmar(&["reproduce", "good"]);
-    assert!(refused.err.contains("file job.sh has changed since good ran"), "{refused:?}");
     assert_eq!(other.list(""), ["r.tar"], "everything is in the state directory");
 }

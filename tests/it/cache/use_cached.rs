@@ -198,8 +198,6 @@ fn a_changed_file_is_detected_under_any_name_and_path() {
     for line in expected {
         assert!(output.contains(&line), "{line}, not: {output}");
     }
-    let refused = project.dagmar(&["reproduce", "r1"]);
-    assert!(refused.err.contains("has changed since r1 ran"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
     let retried = project.dagmar(&["retry", "r1"]);

@@ -3,5 +3,4 @@
 pub mod changed_pipelines;
 pub mod diff;
 pub mod diff_causes;
-pub mod reproduce;
 pub mod selection;

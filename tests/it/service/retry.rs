@@ -97,17 +97,6 @@ fn the_original_code_runs_without_touching_the_working_tree() {
 }
 
 #[test]
-fn without_a_snapshot_the_original_code_must_still_be_there() {
-    let project = TestProject::with("steps: {a: {command: sh a.sh}}");
-    project.write("a.sh", "exit 1");
-    project.dagmar(&["run", "--run-id", "r"]);
-    assert_contains(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
-    project.write("a.sh", "exit 0");
-    let refused = project.dagmar(&["retry", "r", "--original"]).err;
-    assert_contains(&refused, &["r has no code snapshot", "changed: file a.sh"]);
-}
-
-#[test]
 fn another_project_with_the_same_file_name_is_not_used() {
     let cluster = Cluster::with("steps: {a: {command: 'cat f; exit 1'}}");
     cluster.project.write("f", "first\n");
