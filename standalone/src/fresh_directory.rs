@@ -15,7 +15,7 @@ use dagmar_storage::{BlobSource, files, hash, regular_file};
 
 use crate::live_directory::LiveRun;
 
-const DIRECTORY: &str = "project";
+pub(crate) const DIRECTORY: &str = "project";
 
 /// A file of its own, so that a step that deletes the directory does not lead `resume` to the
 /// working tree.

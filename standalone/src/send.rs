@@ -68,6 +68,7 @@ impl Transfer<'_> {
         let record = &archive.manifest.record;
         self.check_name(archive)?;
         sent_marker::check_not_sent(project, &record.run_id)?;
+        dagmar_runs::check_not_reproduction(record)?;
         let graph = archive.run_log()?.decode_graph()?;
         let plan = plan::build(archive, RetryPlanner::new(&graph, RetrySelection::Failed))?;
         plan::check_results_exist(self.directory, &record.run_id, &plan)?;

@@ -45,6 +45,8 @@ fn is_searched(names: &[&str]) -> bool {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
         ["spare-inputs"] => false,
+        // A copy of the project, which may contain links.
+        ["live", _, crate::fresh_directory::DIRECTORY] => false,
         // Files of steps and their virtual environments, which may contain links.
         [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => {
             false

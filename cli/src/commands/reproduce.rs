@@ -28,7 +28,8 @@ pub struct ReproduceArguments {
     #[arg(long)]
     pub with_changes: bool,
     /// Try the working tree on the last N successful runs of this project. Implies --with-changes
-    #[arg(long, value_name = "N", conflicts_with = "runs", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", conflicts_with = "runs")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub last: Option<u16>,
     /// With --last: only runs of this pipeline, such as etl or etl.yaml
     #[arg(long, value_name = "NAME", requires = "last")]

@@ -95,11 +95,22 @@ pub fn json(report: &Report) -> Json {
             _ => "same",
         };
         let ReproducedOutput { step, name, original, reproduced, .. } = output;
-        json!({ "step": step, "name": name, "result": result, "original": original, "reproduced": reproduced })
+        json!({
+            "step": step,
+            "name": name,
+            "result": result,
+            "original": original,
+            "reproduced": reproduced,
+        })
     });
     let caveats = report.caveats.iter().map(|caveat| {
         let ReproductionCaveat { step, kind, message, prevents_verification } = caveat;
-        json!({ "step": step, "kind": kind, "message": message, "prevents_verification": prevents_verification })
+        json!({
+            "step": step,
+            "kind": kind,
+            "message": message,
+            "prevents_verification": prevents_verification,
+        })
     });
     json!({
         "run_id": Some(&report.run_id).filter(|run| !run.is_empty()),

@@ -39,6 +39,7 @@ mod working_tree;
 pub use archived_runs::ArchivedRuns;
 pub use backend::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch};
 pub use history::{RunHistory, deletion_hint};
+pub use reproduce::check_not_reproduction;
 pub use retention::{Retention, RunFootprint};
 pub use service::Runs;
 pub use working_tree::WorkingTree;

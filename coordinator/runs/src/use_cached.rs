@@ -35,6 +35,7 @@ pub(crate) fn plan(
     source: &RunId,
 ) -> Result<(Archive, RetryPlan), Error> {
     let archive = backend.archive_if_ended(source)?.ok_or_else(|| not_ended_error(source))?;
+    crate::check_not_reproduction(&archive.manifest.record)?;
     let (recorded, graph) = (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
     let changes = changes::find(
         backend,

@@ -1,5 +1,7 @@
 //! What a reproduction restores, and where it runs.
 
+use dagmar_common::ids::Digest;
+use dagmar_storage::BlobStore;
 use rustix::process::Signal;
 
 use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
@@ -65,6 +67,27 @@ fn an_input_that_an_untraced_run_did_not_record_is_named() {
         DIFFERENT,
         &["looked for .hidden, which the original did not record"],
     );
+}
+
+#[test]
+fn an_input_that_is_neither_stored_nor_in_the_project_is_named_before_anything_runs() {
+    let project = TestProject::with(
+        "steps: {a: {trace: true, command: 'echo n=$(wc -c < .data) >> $DAGMAR_OUTPUT'}}",
+    );
+    // Large enough to be a blob of its own.
+    let data = "x".repeat(600 << 10);
+    project.write(".data", &data);
+    dagmar(&project, "run --run-id r", 0);
+    let catalog = BlobStore::open(&project.path(".dagmar/catalog")).unwrap();
+    let lose_data = || catalog.remove(&[Digest::of(data.as_bytes())]).unwrap();
+    lose_data();
+    dagmar(&project, "reproduce r", SAME);
+
+    lose_data();
+    project.write(".data", "other");
+    let refused = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
+    assert!(refused.err.contains("inputs of r are missing: .data"), "{refused:?}");
+    assert_eq!(project.run_log("s"), None);
 }
 
 #[test]
@@ -159,6 +182,7 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
         started.display(),
         go.display()
     ));
+    std::os::unix::fs::symlink("pipeline.yaml", project.path("link")).unwrap();
     outside.write("go", "");
     dagmar(&project, "run --run-id r", 0);
     project.remove("made");
@@ -171,7 +195,7 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     project.wait_until_idle();
     outside.write("go", "");
     dagmar(&project, "resume s", 0);
-    assert_eq!(project.list(""), ["pipeline.yaml"]);
+    assert_eq!(project.list(""), ["link", "pipeline.yaml"]);
     assert_eq!(project.live_runs(), Vec::<String>::new());
     assert!(dagmar(&project, "retry s --step a", 2).err.contains("s is a reproduction of r"));
 }

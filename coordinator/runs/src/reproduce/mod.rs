@@ -218,7 +218,7 @@ pub(crate) fn restore_for_retry(
 }
 
 /// A reproduction has results that its steps did not produce, so nothing may build on it.
-pub(crate) fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
+pub fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
     let Some(reproduction) = &record.context.reproduction else { return Ok(()) };
     let original = shell_quote(&sanitize(&reproduction.original_run_id));
     let flag = if reproduction.with_changes { " --with-changes" } else { "" };
