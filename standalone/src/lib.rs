@@ -16,6 +16,7 @@ pub mod embedded;
 pub mod exported;
 mod foreground;
 mod hash_only_files;
+mod fresh_directory;
 mod input_fingerprints;
 mod interrupted;
 mod live_directory;

@@ -235,6 +235,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         secrets: secrets::to_wire(&task.secrets),
         cache: task.cache.as_ref().map(cache_to_wire),
         varies: task.varies.clone(),
+        replay: task.replay.map(super::Replay::to_wire),
         keep: task.keep.clone(),
         trace: task.trace,
     }
@@ -386,6 +387,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         secrets: message.secrets.map(secrets::from_wire).transpose()?.unwrap_or_default(),
         cache: message.cache.map(cache_from_wire),
         varies: message.varies,
+        replay: message.replay.map(super::Replay::from_wire).transpose()?,
         keep: message.keep,
         trace: message.trace,
     })

@@ -35,6 +35,7 @@ impl Submission {
     pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
         (context.submitter, context.first_submitter, context.schedule) = (None, None, None);
+        (context.fresh_directory, context.reproduction) = (None, None);
         context.clear_snapshot_overrides();
         // They concern the attempts of the recorded run.
         context.code_identities.retain(|identity| !identity.is_change);

@@ -21,6 +21,7 @@ mod in_place;
 pub mod in_place_snapshot;
 pub mod pipeline_files;
 mod project_dir;
+mod reproduce;
 mod retry;
 pub mod run_names;
 pub mod single_step;

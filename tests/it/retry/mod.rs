@@ -1,5 +1,4 @@
 //! Running something again, and comparing runs.
 
 pub mod changed_pipelines;
-pub mod reproduce;
 pub mod selection;
