@@ -45,8 +45,6 @@ pub enum EnvelopeKind {
     HashMemo = 14,
     /// Trials that a worker daemon was asked to start, persisted for its successor.
     PersistedStart = 15,
-    /// The files that the commands of a run refer to, as they were when it ran.
-    Sources = 16,
     /// A node of a directory tree in the catalog.
     TreeNode = 17,
     /// What a step was given, read and wrote.

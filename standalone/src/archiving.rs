@@ -12,7 +12,7 @@ use dagmar_runs::index;
 use dagmar_submission::git::CodeLookup;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
-use crate::{Project, code_identities, input_fingerprints, logs, run_sinks};
+use crate::{Project, code_identities, logs, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
@@ -30,14 +30,7 @@ pub fn archive(
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
     let code = code_identities::read(live.dir())?;
-    let graph = run_log.decode_graph()?;
-    let sources = Some(input_fingerprints::collect_at_end(
-        live.project(),
-        live.dir(),
-        &graph,
-        &run_log.record,
-    )?);
-    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
+    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments) };
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     let delivered = run_sinks::deliver(project, live.run());

@@ -16,7 +16,6 @@ use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest, seal_manifest};
 use dagmar_common::record::display;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::inputs::InputFiles;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files::{self, AtomicFile, Durability};
@@ -109,14 +108,6 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
         }
     };
     archive.manifest.record.context.in_place_snapshot = Some(snapshot);
-    let changes =
-        InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
-    for change in changes.iter().take(LISTED_MAX) {
-        notices.info(format!("  changed since the run: {}", change.name));
-    }
-    if let more @ 1.. = changes.len().saturating_sub(LISTED_MAX) {
-        notices.info(format!("  and {}", display::format_count(more as u64, "more file")));
-    }
     Ok(())
 }
 

@@ -32,8 +32,6 @@ pub(crate) struct Request {
     imported_steps: Option<Vec<u8>>,
     #[prost(string, tag = "4")]
     resumed_run: String,
-    #[prost(bool, tag = "5")]
-    inputs_verified: bool,
 }
 
 #[derive(Message)]
@@ -55,7 +53,6 @@ impl From<RunLaunch> for Request {
         Request {
             submission: Some(submit_request(submission)),
             generation: import.as_ref().map_or(0, |import| import.generation),
-            inputs_verified: import.as_ref().is_some_and(|import| import.inputs_verified),
             imported_steps: import.map(|import| import.steps),
             resumed_run: String::new(),
         }
@@ -127,14 +124,10 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
             .recover(&run, RecoveryAction::Resume(mode))?
             .ok_or_else(|| taken_over_error(&run));
     };
-    let Request { generation, inputs_verified, .. } = request;
+    let generation = request.generation;
     let launch = RunLaunch {
         submission: submission(submit).map_err(|error| invalid(&error))?,
-        import: request.imported_steps.map(|steps| ImportedSteps {
-            generation,
-            steps,
-            inputs_verified,
-        }),
+        import: request.imported_steps.map(|steps| ImportedSteps { generation, steps }),
     };
     directory.start(launch, mode)
 }

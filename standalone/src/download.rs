@@ -60,7 +60,7 @@ pub fn ended_run(
         run_log.entries = with_local_locations(run_log.entries, output);
         let (pipeline, code) =
             (&record.context.pipeline_file, record.context.code_identities.clone());
-        let extras = ArchiveExtras { pipeline, code, logs: Some(&staging), sources: None };
+        let extras = ArchiveExtras { pipeline, code, logs: Some(&staging) };
         let written = archive::write(&history, run_log, extras);
         let _ = fs::remove_dir_all(&staging);
         written?;
@@ -80,9 +80,13 @@ pub fn ended_run(
     let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
     blobs::download(store, &fetch, &|it| blobs::follow_run(it, archive.run_log()?)).map_err(
         |error| {
-            // A store knows only the hash of a file.
+            let is_lost = |blob| {
+                !store.contains(blob) && fetch(&[blob]).is_err_and(|it| it.code == error.code)
+            };
+            let is_missing =
+                matches!(error.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
             let lost =
-                lost_results(&archive, store, &|blob| error.message.contains(&blob.to_string()));
+                if is_missing { lost_results(&archive, store, &is_lost) } else { Vec::new() };
             lost.into_iter().fold(error, Error::with_detail)
         },
     )?;

@@ -7,8 +7,8 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunState;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
-use dagmar_common::record::{RunState, Submission};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
@@ -20,7 +20,7 @@ use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
-use crate::{Project, archiving, code_identities, input_fingerprints, signals};
+use crate::{Project, archiving, code_identities, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -41,8 +41,8 @@ pub(crate) fn launch(
 ) -> Result<StartedRun, Error> {
     let (project, submission) = (&directory.project, &mut launch.submission);
     let live = match launch.import {
-        Some(ImportedSteps { generation: generation @ 1.., inputs_verified, .. }) => {
-            claim_generation(project, &submission.run, generation, inputs_verified)?
+        Some(ImportedSteps { generation: generation @ 1.., .. }) => {
+            claim_generation(project, &submission.run, generation)?
         }
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
@@ -65,21 +65,13 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveR
 
 /// Claims the next generation of an archived run. It inherits the output of earlier attempts and
 /// the identity of their code.
-fn claim_generation(
-    project: &Project,
-    run: &RunId,
-    generation: u32,
-    inputs_verified: bool,
-) -> Result<LiveRun, Error> {
+fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<LiveRun, Error> {
     let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
     let live =
         LiveRun::claim_next(project, run, generation)?.ok_or_else(|| taken_over_error(run))?;
     archive.link_logs_into(&live.logs())?;
     for code in &archive.manifest.code {
         code_identities::append(live.dir(), code)?;
-    }
-    if !inputs_verified {
-        input_fingerprints::inherit(&live, &archive.sources()?)?;
     }
     Ok(live)
 }
@@ -97,11 +89,6 @@ pub fn start(
     let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
-        if let FirstCommand::Launch(launch) = &command
-            && let Err(error) = record_inputs(&live, &launch.submission)
-        {
-            tracing::warn!(%error, "cannot record the inputs of the run");
-        }
         let is_accepted = command.apply(&engine.runs(), &run)?;
         Ok(is_accepted.then_some((engine, changes)))
     });
@@ -117,7 +104,7 @@ pub fn start(
     };
     let runs = engine.runs();
     if let Err(error) = record_start(directory, &live, &runs, mode) {
-        tracing::warn!(%error, "cannot record the pipeline and the inputs of the run");
+        tracing::warn!(%error, "cannot record the pipeline of the run");
     }
     let service = Registration::open(directory, &live, runs);
     let foreground = LocalRun { service, engine, live, code, changes, interrupts };
@@ -154,7 +141,7 @@ impl FirstCommand {
     }
 }
 
-/// Records the pipeline's name for `ls`, and the files that steps read for later reuse.
+/// Records the pipeline's name for `ls`, and reports if a resumed run's pipeline has changed.
 fn record_start(
     directory: &StandaloneBackend,
     live: &LiveRun,
@@ -163,36 +150,14 @@ fn record_start(
 ) -> Result<(), Error> {
     let run = live.run();
     live.record_pipeline(&runs.summary(run)?.pipeline)?;
-    if mode == OpenMode::New {
+    if mode != OpenMode::Resume {
         return Ok(());
     }
-    let run_log = runs.run_log(run)?;
-    let (record, context) = (&run_log.record, &run_log.record.context);
-    if mode == OpenMode::Resume
-        && let Some(changed) = pipeline_files::changed_file(directory.project.root(), context)
-    {
+    let context = runs.run_log(run)?.record.context;
+    if let Some(changed) = pipeline_files::changed_file(directory.project.root(), &context) {
         directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
     }
-    if context.code_snapshot.is_some() {
-        return Ok(());
-    }
-    let values = record.initial_parameters.iter().chain(&record.final_parameters);
-    input_fingerprints::record_at_start(live, &run_log.decode_graph()?, context, values)
-}
-
-/// Fingerprints the files that steps read. This must happen before any step starts, or a file that
-/// a step is just writing would look like an input that changed during the run.
-fn record_inputs(live: &LiveRun, submission: &Submission) -> Result<(), Error> {
-    if submission.context.code_snapshot.is_some() {
-        return Ok(());
-    }
-    let graph = submission.decode_graph()?;
-    input_fingerprints::record_at_start(
-        live,
-        &graph,
-        &submission.context,
-        submission.parameters.iter(),
-    )
+    Ok(())
 }
 
 /// Removes a live directory whose process died before the submission was acknowledged, and returns

@@ -1,6 +1,6 @@
 //! Moves a stopped run of a directory to a cluster, where it continues as its next generation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
@@ -14,13 +14,11 @@ use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::code_snapshots::SourceHistory;
-use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
-use dagmar_runs::steps::for_each_step;
+use dagmar_runs::steps::{for_each_step, task_at};
+use dagmar_storage::BlobStore;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::upload;
-use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
@@ -74,31 +72,27 @@ impl Transfer<'_> {
 
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
-        let (snapshot, tree) = code_snapshot::upload(
+        let (snapshot, _) = code_snapshot::upload(
             self.cluster,
             project.dir(),
             &submission.graph,
             &record.context,
             notices,
         )?;
-        let (history, current) =
-            (SourceHistory::of(archive, self.directory)?, InputFingerprints::of_snapshot(&tree));
-        let edited = history.versions().iter().flat_map(|version| version.edited(&current));
-        let edited: BTreeSet<String> = edited.map(str::to_owned).collect();
-        let mut transfer =
-            RunTransfer { edited_files: Vec::from_iter(edited), checkpoints: vec![] };
+        let mut transfer = RunTransfer::default();
 
         let store = BlobStore::open(&project.catalog())?;
         let checkpoints = checkpoints(project, &store, archive, snapshot)?;
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
             plan::follow_results(references, plan.stored_results())?;
+            plan::follow_results(references, plan.traces())?;
             checkpoints.iter().try_for_each(|(_, listing)| references.tree(*listing))
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
         self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
         for (key, listing) in checkpoints {
-            transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
+            transfer.checkpoints.push(Checkpoint { key: Some(key), tree: Some(listing) });
         }
 
         let context = &mut submission.context;

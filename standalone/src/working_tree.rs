@@ -1,13 +1,12 @@
 //! Support for steps that run directly in the project directory.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::{LocalWorker, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, LocalCapacity, Task};
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::value::Value;
@@ -16,14 +15,13 @@ use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
-use dagmar_storage::tree::{Existing, Unpacker};
-use dagmar_storage::{BlobStore, InputFingerprints};
+use dagmar_runs::retry::written_files::WrittenFiles;
+use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 
-use crate::{
-    StandaloneBackend, artifacts, cache_forecast, embedded, input_fingerprints, sent_marker,
-};
+use crate::restoration::KeptFiles;
+use crate::{StandaloneBackend, artifacts, cache_forecast, embedded, sent_marker};
 
 impl LocalWorker for StandaloneBackend {
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
@@ -45,22 +43,20 @@ impl WorkingTree for StandaloneBackend {
         self.project.root()
     }
 
-    fn environment(&self, graph: &Graph) -> Result<BTreeMap<String, Option<Digest>>, Error> {
-        input_fingerprints::environment_hashes(self.project.root(), self.project.state_dir(), graph)
+    fn file_hashes(&self) -> FileHashes {
+        FileHashes::persisted_in(&self.project.state_dir().join("hashes"))
+    }
+
+    fn salt(&self) -> Option<Salt> {
+        None
+    }
+
+    fn changed_variables(&self, _task: &Task, _key: &StepKey) -> Vec<KeyPart> {
+        Vec::new()
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {
         local_images(graph)
-    }
-
-    fn sources_of_live_run(&self, run_log: &RunLog) -> Result<InputFingerprints, Error> {
-        let live = self.project.live_dir(&run_log.record.run_id);
-        input_fingerprints::collect_at_end(
-            self.project.root(),
-            &live,
-            &run_log.decode_graph()?,
-            &run_log.record,
-        )
     }
 
     fn check_restore(
@@ -68,12 +64,12 @@ impl WorkingTree for StandaloneBackend {
         archive: &Archive,
         submission: &Submission,
         plan: &RetryPlan,
+        written: &WrittenFiles,
     ) -> Result<(), Error> {
         if submission.run == archive.manifest.record.run_id {
             sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
-        let restorations = artifacts::to_restore(&self.project, archive, submission, plan)?;
-        artifacts::check_restore(&self.project, archive, &restorations)
+        self.kept_files(archive, submission, plan, written).map(drop)
     }
 
     fn restore(
@@ -81,21 +77,19 @@ impl WorkingTree for StandaloneBackend {
         archive: &Archive,
         submission: &Submission,
         plan: &RetryPlan,
+        written: &WrittenFiles,
     ) -> Result<(), Error> {
-        let restorations = artifacts::to_restore(&self.project, archive, submission, plan)?;
-        if restorations.is_empty() {
+        let (files, run) = (self.kept_files(archive, submission, plan, written)?, &submission.run);
+        let paths = files.locked_paths(self.project.root());
+        if paths.is_empty() {
             return Ok(());
         }
-        let (store, run) = (BlobStore::open(&self.project.catalog())?, &submission.run);
-        let paths = restorations
-            .iter()
-            .flat_map(|it| it.paths.iter().map(|path| (&*it.directory, &**path)));
+        let paths = paths.iter().map(|(directory, path)| (*directory, path.as_str()));
         let directories = self.project.lock_directories();
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        let unpacker = Unpacker::new(&store, Existing::ReplaceFiles);
-        restorations.iter().try_for_each(|it| unpacker.unpack(&it.tree, &it.directory))
+        files.restore(&self.project)
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {
@@ -104,5 +98,21 @@ impl WorkingTree for StandaloneBackend {
 
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
         cache_forecast::cache_hits(&self.project, submission, graph)
+    }
+}
+
+impl StandaloneBackend {
+    fn kept_files(
+        &self,
+        archive: &Archive,
+        submission: &Submission,
+        plan: &RetryPlan,
+        written: &WrittenFiles,
+    ) -> Result<KeptFiles, Error> {
+        // Steps that run in a copy of the project fetch their own artifacts.
+        if submission.context.code_snapshot.is_some() {
+            return Ok(KeptFiles::default());
+        }
+        KeptFiles::plan(&self.project, &self.file_hashes(), archive, written, plan)
     }
 }

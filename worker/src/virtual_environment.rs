@@ -5,6 +5,7 @@
 //! has the output of the build, and a cancel or a time limit ends it like the step itself. Other
 //! steps that need the same environment wait for a lock beside it.
 
+mod installed;
 mod local;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +26,9 @@ use dagmar_supervisor::sync::lock;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use self::installed::{fingerprint_by_content, site_packages_dirs};
 use self::local::LocalPackage;
 use crate::remove_dir::remove_all;
-use crate::task::packages::{fingerprint_by_content, site_packages_dirs};
 use crate::{run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.

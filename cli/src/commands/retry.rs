@@ -38,7 +38,8 @@ pub struct RetryArguments {
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]
     pub all_failed: bool,
-    /// Reuse the results of successful steps even if their inputs have changed
+    /// Keep the results of successful steps even if their source or traced files have changed, and
+    /// those of steps with `idempotent: false` in any case
     #[arg(long)]
     pub keep_successful: bool,
     /// Use the recorded pipeline and code instead of the working tree

@@ -12,8 +12,14 @@ const LISTED_WORKERS_MAX: u32 = 3;
 /// The changed files, and then one line for each task: `each[*].ask  runs: command changed`.
 pub fn lines(plan: &RunPlan) -> Vec<String> {
     let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
-    let files = plan.changed_files.iter().map(super::diff::line);
-    let files = files.map(|line| format!("changed: {}", line.trim()));
+    let files = plan.changed_files.iter().map(|file| {
+        let change = match (&file.left, &file.right) {
+            (None, _) => "added",
+            (_, None) => "removed",
+            _ => "changed",
+        };
+        escaped(&format!("{change}: {}", file.subject))
+    });
     let names: Vec<&str> = plan.steps.iter().map(|step| step.path.as_str()).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
@@ -22,7 +28,25 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
         escaped(&format!("{name:width$}  {}{}", action(step), workers.unwrap_or_default()))
     });
     let files = files.chain(more(plan.omitted_file_count, "more file"));
-    files.chain(steps).chain(more(plan.omitted_step_count, "more step")).collect()
+    let steps = steps.chain(more(plan.omitted_step_count, "more step"));
+    files.chain(steps).chain(notes(plan)).collect()
+}
+
+/// What the plan could not check about the results that it keeps.
+fn notes(plan: &RunPlan) -> impl Iterator<Item = String> {
+    let untraced = (plan.untraced_task_count > 0 && !plan.changed_files.is_empty()).then(|| {
+        format!(
+            "note: {} without a trace may have read these files; use `retry --step NAME` to rerun \
+             a step, or `trace: true` to detect this",
+            format_count(plan.untraced_task_count, "kept step")
+        )
+    });
+    let unchecked = plan.unchecked_input.as_ref().map(|path| {
+        escaped(&format!(
+            "note: inputs that cannot be checked here, such as {path}, count as unchanged"
+        ))
+    });
+    untraced.into_iter().chain(unchecked)
 }
 
 pub fn json(plan: &RunPlan) -> Json {
@@ -43,7 +67,10 @@ pub fn json(plan: &RunPlan) -> Json {
     };
     let changed: Vec<_> = plan.changed_files.iter().map(|file| &file.subject).collect();
     let steps: Vec<_> = plan.steps.iter().map(step).collect();
-    json!({ "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count })
+    json!({
+        "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count,
+        "untraced_steps": plan.untraced_task_count, "unchecked_input": plan.unchecked_input,
+    })
 }
 
 /// `3 steps keep their results`

@@ -109,10 +109,7 @@ impl RunContext {
             require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
         }
         for checkpoint in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
-            require(
-                "transfer.checkpoints",
-                checkpoint.key.is_some() && checkpoint.manifest.is_some(),
-            )?;
+            require("transfer.checkpoints", checkpoint.key.is_some() && checkpoint.tree.is_some())?;
         }
         if let Some(PrecedingSteps { state, failures_json }) = &self.preceding_steps {
             let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");

@@ -12,7 +12,6 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
-use crate::inputs::references::{TEXT_BYTES_MAX, decode_text};
 use crate::tree::{self, ContentReader, Existing, Tree, Unpacker};
 use crate::{BlobSource, hash, regular_file};
 
@@ -23,6 +22,8 @@ const PROJECT_FILE_MTIME: u64 = 946_684_800;
 const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
 /// In the error about a project that is too large.
 const LARGEST_FILES_SHOWN: usize = 3;
+/// Larger files are not read as text.
+pub const TEXT_BYTES_MAX: u64 = 256 << 10;
 
 /// Loads the listing of a snapshot, and enforces the limits of a project.
 pub fn load(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
@@ -106,6 +107,12 @@ fn has_mtime(metadata: &fs::Metadata, seconds: u64) -> bool {
 
 fn time_at(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+/// None for content that is binary or large.
+pub fn decode_text(content: Vec<u8>) -> Option<String> {
+    let is_text = content.len() as u64 <= TEXT_BYTES_MAX && !content.contains(&0);
+    is_text.then(|| String::from_utf8(content).ok())?
 }
 
 /// Reads text files by their hash. Only the listing of a snapshot says in which pack a file is.

@@ -12,7 +12,6 @@ pub mod disk_space;
 pub mod files;
 mod gitignore;
 pub mod hash_memo;
-mod inputs;
 mod item_catalog;
 pub mod log_segments;
 pub mod prerelease;
@@ -29,14 +28,6 @@ pub use blob_source::{BlobSource, Download, NoBlobs};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, PinnedBlobs, hash};
 pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
-pub use inputs::comparison::{
-    InputChange, InputComparison, MODIFIED_DURING_RUN, depends_on, python_interpreter,
-};
-pub use inputs::fingerprints::{
-    InputFingerprints, PACKAGE_PREFIX, PYTHON_PREFIX, SECRET_PREFIX, VARIABLE_PREFIX,
-};
-pub use inputs::references::{InputContext, InputReferences, decode_text, read_text_file};
-pub use inputs::upstream::{UpstreamArtifacts, writes_file};
 pub use item_catalog::StoredItems;
 pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
 pub use shared_store::{REUPLOAD_AFTER, SharedStore};

@@ -19,14 +19,12 @@ use dagmar_common::record::archive_format::{
 };
 use dagmar_common::record::{CodeIdentity, FrameFolder, RunLogEntry, RunSummary};
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
-use dagmar_storage::{InputFingerprints, files, prerelease};
+use dagmar_storage::{files, prerelease};
 
 use super::{RunHistory, deletion_hint};
 
 /// The directory of the log segments in an archive.
 const LOGS_DIR: &str = "logs";
-/// The file that lists the inputs of a local run's steps.
-const SOURCES_FILE: &str = "sources";
 
 const GRAPH_VERSION: u16 = 1;
 /// The name of the manifest in the directory of a generation.
@@ -41,8 +39,6 @@ pub struct ArchiveExtras<'a> {
     /// Directory of the log segments, which are hard-linked into the archive; None if the run's
     /// output is kept elsewhere.
     pub logs: Option<&'a Path>,
-    /// The files and variables that the steps of a local run read, apart from a code snapshot.
-    pub sources: Option<InputFingerprints>,
 }
 
 /// Writes one generation of a run. When this returns, the archive is complete and verified, or
@@ -75,10 +71,6 @@ pub fn write(
 
     let graph = envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, &run_log.graph);
     files::write_new(&staging.join("graph"), &graph)?;
-    let sources = extras.sources.filter(|sources| !sources.is_empty());
-    if let Some(sources) = &sources {
-        files::write_new(&staging.join(SOURCES_FILE), &sources.encode())?;
-    }
     let names = write_segments(&segments, run_log.entries)?;
     let logs =
         extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
@@ -95,7 +87,6 @@ pub fn write(
     let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
     let mut written: Vec<PathBuf> = names.collect();
     written.extend([staging.join("graph"), staging.join(MANIFEST_FILE), segments, staging.clone()]);
-    written.extend(sources.map(|_| staging.join(SOURCES_FILE)));
     files::sync_all(&written)?;
 
     Archive::open_verified(&staging)?;
@@ -201,16 +192,11 @@ pub struct Archive {
 struct Draft {
     graph: Bytes,
     entries: Vec<RunLogEntry>,
-    sources: InputFingerprints,
 }
 
 impl Archive {
     /// An in-memory archive of a run as it is now. Retry plans treat unfinished steps as cancelled.
-    pub fn draft(
-        history: &RunHistory,
-        run_log: RunLog,
-        sources: InputFingerprints,
-    ) -> Result<Archive, Error> {
+    pub fn draft(history: &RunHistory, run_log: RunLog) -> Result<Archive, Error> {
         let (mut folder, mut entries) = (FrameFolder::default(), Vec::new());
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
@@ -221,7 +207,7 @@ impl Archive {
             history.runs_dir().join(record.run_id.as_str()).join(record.generation.to_string());
         let (pipeline, code, segments, logs, binary_version) = Default::default();
         let manifest = ArchiveManifest { record, pipeline, code, segments, logs, binary_version };
-        let draft = Some(Arc::new(Draft { graph: run_log.graph, entries, sources }));
+        let draft = Some(Arc::new(Draft { graph: run_log.graph, entries }));
         Ok(Archive { dir, manifest, draft })
     }
 
@@ -312,17 +298,6 @@ impl Archive {
             ));
         }
         Ok(Bytes::copy_from_slice(graph))
-    }
-
-    /// The inputs of the steps, if they ran in the working tree.
-    pub fn sources(&self) -> Result<InputFingerprints, Error> {
-        if let Some(draft) = &self.draft {
-            return Ok(draft.sources.clone());
-        }
-        let path = self.dir.join(SOURCES_FILE);
-        let bytes = files::read_if_exists(&path)?;
-        let read = bytes.map(|bytes| InputFingerprints::decode(&bytes)).transpose();
-        read.map(Option::unwrap_or_default).map_err(|error| damaged(&path, &error.into()))
     }
 
     /// Streams all entries; holds one segment in memory.

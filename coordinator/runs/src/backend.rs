@@ -83,9 +83,6 @@ pub struct ImportedSteps {
     pub generation: u32,
     /// Encoded for the state machine's import command.
     pub steps: Vec<u8>,
-    /// Whether the kept results are known to match the current files. If not, the run must keep
-    /// recording the files from which they were made.
-    pub inputs_verified: bool,
 }
 
 /// What happens to an interrupted run.

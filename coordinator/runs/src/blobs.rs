@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::{NodeRecord, RunLogEntry, Submission};
 use dagmar_storage::references::{BlobUses, References};
-use dagmar_storage::{BlobSource, BlobStore, InputFingerprints};
+use dagmar_storage::{BlobSource, BlobStore};
 
 use crate::{Retention, code_snapshots};
 
@@ -132,15 +132,6 @@ impl BlobSource for ServiceBlobs<'_> {
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.service.download_blobs(blobs, self.cache)
     }
-}
-
-/// The files of a code snapshot; None if steps run in place.
-pub fn snapshot_fingerprints(
-    snapshot: Option<Digest>,
-    store: &dyn BlobSource,
-) -> Result<Option<InputFingerprints>, Error> {
-    let snapshot = snapshot.map(|root| dagmar_storage::code_snapshot::load(store, root));
-    Ok(snapshot.transpose()?.as_ref().map(InputFingerprints::of_snapshot))
 }
 
 #[cfg(test)]

@@ -1,21 +1,16 @@
 //! The code snapshots of a run. After a retry with changed code it has several, because kept steps
 //! ran in the earlier ones.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use dagmar_api::RunLog;
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunRecord;
-use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::references::BlobUses;
-use dagmar_storage::{BlobSource, InputFingerprints};
 
 use crate::RunBackend;
-use crate::archive::Archive;
 use crate::blobs;
 use crate::steps::for_each_step;
 
@@ -113,93 +108,4 @@ pub fn all_snapshots(context: &RunContext) -> Vec<Digest> {
         }
     }
     snapshots
-}
-
-/// The versions of the project from which the steps of an ended run got their results.
-pub struct SourceHistory {
-    /// That of the last generation is first.
-    versions: Vec<InputFingerprints>,
-    /// Indices into `versions`, by task. A task that is absent ran in the first.
-    by_task: BTreeMap<String, BTreeSet<usize>>,
-}
-
-impl SourceHistory {
-    pub fn of(archive: &Archive, store: &dyn BlobSource) -> Result<Self, Error> {
-        let read =
-            |snapshot| blobs::snapshot_fingerprints(snapshot, store).map(Option::unwrap_or_default);
-        let newest = &archive.manifest.record;
-        let last = &newest.context;
-        // Everything differs from a snapshot that is gone.
-        let mut versions = vec![read(last.code_snapshot).unwrap_or_default()];
-        let mut by_task = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut indices = BTreeMap::from([(last.code_snapshot, 0)]);
-        let mut index_of = |snapshot: Option<Digest>, versions: &mut Vec<InputFingerprints>| {
-            *indices.entry(snapshot).or_insert_with(|| {
-                versions.push(read(snapshot).unwrap_or_default());
-                versions.len() - 1
-            })
-        };
-        // When each version came into use, newest first.
-        let mut since = Vec::new();
-        let older = archive.earlier_generations()?;
-        let older = older.iter().map(|older| &older.manifest.record);
-        let mut records = std::iter::once(newest).chain(older).peekable();
-        while let Some(record) = records.next() {
-            let context = &record.context;
-            let index = index_of(context.code_snapshot, &mut versions);
-            since.push((record.submitted_at, index));
-            for (path, snapshot) in &context.step_snapshots {
-                let index = index_of(Some(*snapshot), &mut versions);
-                by_task.entry(wildcard_path(path)).or_default().insert(index);
-            }
-            let previous = records.peek();
-            let was_transferred =
-                previous.map_or(0, |older_record| older_record.generation + 1) < record.generation;
-            if was_transferred && let Some(transfer) = &context.transfer {
-                since.push((
-                    previous.and_then(|older_record| older_record.ended_at).unwrap_or(WallTime(0)),
-                    versions.len(),
-                ));
-                let edited = transfer.edited_files.iter().map(String::as_str);
-                versions.push(versions[index].clone().with_edited(edited));
-            }
-        }
-        if versions.len() > 1 || all_snapshots(last).len() > 1 {
-            for_each_step(archive.entries(), |step| {
-                // A run that was fetched has no archives of its earlier generations.
-                let recorded = step.code_snapshot(last, None);
-                let recorded = recorded.map(|snapshot| index_of(Some(snapshot), &mut versions));
-                let archived = step.attempts.last().map(|attempt| {
-                    let version = since.iter().find(|(since, _)| *since <= attempt.started_at);
-                    version.map_or(recorded.unwrap_or(0), |(_, index)| *index)
-                });
-                for index in recorded.into_iter().chain(archived) {
-                    by_task.entry(wildcard_path(&step.path)).or_default().insert(index);
-                }
-                Ok(())
-            })?;
-        }
-        // Steps that ran in place have recorded their files themselves, for all generations.
-        versions[0].merge_earlier(archive.sources()?);
-        Ok(SourceHistory { versions, by_task })
-    }
-
-    pub fn versions(&self) -> &[InputFingerprints] {
-        &self.versions
-    }
-
-    pub(crate) fn latest(&self) -> &InputFingerprints {
-        &self.versions[0]
-    }
-
-    /// Calls `compare` with the index of each version in which a task ran, and merges the results.
-    pub(crate) fn compare(
-        &self,
-        path: &str,
-        compare: impl Fn(usize) -> Vec<String>,
-    ) -> Vec<String> {
-        let Some(indices) = self.by_task.get(path) else { return compare(0) };
-        let merged: BTreeSet<String> = indices.iter().flat_map(|index| compare(*index)).collect();
-        merged.into_iter().collect()
-    }
 }

@@ -15,7 +15,6 @@ use dagmar_storage::tree::StoreLister;
 use dagmar_storage::{BlobStore, files};
 
 use crate::blobs::ServiceBlobs;
-use crate::inputs::InputFiles;
 use crate::steps::for_each_step;
 use crate::{RunBackend, Runs, images};
 
@@ -34,9 +33,6 @@ pub(crate) fn diff(
     let (left, right) = (load(&request.left_run_id)?, load(&request.right_run_id)?);
     let comparison = compare(&left, &right, &StoreLister::new(&runs.0))?;
     let mut causes = comparison.inputs;
-    if let Some((first, _)) = comparison.steps.first() {
-        InputFiles::of_backend(&runs.0)?.add_causes([&left, &right], first, &mut causes)?;
-    }
     for difference in comparison.environment {
         causes.extend(package_differences(&runs.0, &difference).unwrap_or(vec![difference]));
     }

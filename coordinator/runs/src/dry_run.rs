@@ -105,10 +105,9 @@ fn forecast_from_last_run(
         graph.steps().filter(|(path, task)| task.cache.is_none() || uncached.contains(path));
     let running: BTreeSet<String> = running.map(|(path, _)| path).collect();
     let mut forecast = CacheForecast::new();
-    for mut task in plan.tasks().filter(|task| !running.contains(&task.path)) {
+    for task in plan.steps.tasks().filter(|task| !running.contains(&task.path)) {
         if !running.iter().any(|other| graph.precedes(other, &task.path)) {
-            task.reasons.extend((!task.reasons.is_empty()).then(|| UNLESS_CACHED.to_owned()));
-            forecast.insert(task.path, task.reasons);
+            forecast.insert(task.path, task.reasons.iter().map(ToString::to_string).collect());
         }
     }
     Ok(Some((last.run_id.clone(), forecast)))

@@ -1,6 +1,6 @@
 //! The container images in which the steps of a run ran.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
@@ -8,56 +8,25 @@ use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{NodeRecord, NodeStatus};
+use dagmar_common::record::NodeRecord;
 
-use crate::archive::Archive;
-use crate::inputs::task_at;
-use crate::steps::for_each_step;
+use crate::steps::{for_each_step, task_at};
 
 /// The digests of the images that one machine has.
 pub type ImagesByName = BTreeMap<String, Vec<String>>;
 
-/// Compares the images of an ended run with those that their names refer to now.
-pub(crate) struct ImageChanges {
-    /// The digests with which steps have succeeded, by task.
-    recorded: BTreeMap<String, BTreeSet<String>>,
-    current: ImagesByName,
+/// The images whose names have moved on the client since an earlier submission to a cluster. Only
+/// they count as changed, because a client may always have had other images than the workers.
+pub(crate) fn moved_on_client(earlier: &RunContext, current: &RunContext) -> ImagesByName {
+    let images = current.client_images.iter();
+    let moved = images.filter(|(name, image)| earlier.client_images.get(*name) != Some(*image));
+    moved.map(|(name, image)| (name.clone(), image.digests.clone())).collect()
 }
 
-impl ImageChanges {
-    pub(crate) fn since(archive: &Archive, current: ImagesByName) -> Result<Self, Error> {
-        let mut recorded = BTreeMap::<_, BTreeSet<_>>::new();
-        if !current.is_empty() {
-            for_each_image(archive.entries(), |step, digest| {
-                if step.status == NodeStatus::Succeeded {
-                    recorded.entry(wildcard_path(&step.path)).or_default().insert(digest);
-                }
-            })?;
-        }
-        Ok(ImageChanges { recorded, current })
-    }
-
-    /// For a submission to a cluster. A client may always have had other images than the workers,
-    /// so only the names that have moved on the client count.
-    pub(crate) fn on_client(archive: &Archive, context: &RunContext) -> Result<Self, Error> {
-        let recorded = &archive.manifest.record.context.client_images;
-        let changed = context
-            .client_images
-            .iter()
-            .filter(|(name, image)| recorded.get(*name) != Some(*image));
-        Self::since(
-            archive,
-            changed.map(|(name, image)| (name.clone(), image.digests.clone())).collect(),
-        )
-    }
-
-    /// The reason to run a task again, if it got a result in another image.
-    pub(crate) fn rerun_reason(&self, path: &str, task: &Task) -> Option<String> {
-        let name = task.environment.container.as_ref()?;
-        let (recorded, current) = (self.recorded.get(path)?, self.current.get(name)?);
-        recorded.iter().any(|digest| !current.contains(digest)).then(|| format!("image {name}"))
-    }
+/// The digest of the image in which a step ran.
+pub(crate) fn image_of(step: &NodeRecord) -> Option<String> {
+    let is_image = |key: &str| OutputKind::CodeIdentity.name_in(key) == Some(code_identity::IMAGE);
+    step.outputs.iter().find(|(key, _)| is_image(key)).map(|(_, digest)| digest.unquoted())
 }
 
 /// The graph of a run, with tasks that ask for the images in which they last ran. With `only_step`,
@@ -101,12 +70,8 @@ fn for_each_image(
     mut visit: impl FnMut(&NodeRecord, String),
 ) -> Result<(), Error> {
     for_each_step(entries, |step| {
-        let image = step
-            .outputs
-            .iter()
-            .find(|(name, _)| OutputKind::CodeIdentity.name_in(name) == Some(code_identity::IMAGE));
-        if let Some((_, digest)) = image {
-            visit(&step, digest.unquoted());
+        if let Some(digest) = image_of(&step) {
+            visit(&step, digest);
         }
         Ok(())
     })

@@ -18,7 +18,6 @@ pub mod gc;
 mod history;
 pub mod images;
 pub mod index;
-pub mod inputs;
 mod lifecycle;
 pub mod logs;
 mod metrics;

@@ -18,7 +18,7 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
         None => None,
         Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {
             let steps = encode_step_records(steps.into_iter());
-            Some(ImportedSteps { generation, steps, inputs_verified: false })
+            Some(ImportedSteps { generation, steps })
         }
         Some(ResultReuse::ValidResults(source)) => {
             return use_cached::submit(backend, submission, &source, mode);

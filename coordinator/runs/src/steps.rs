@@ -1,7 +1,11 @@
 //! Traversal of the steps in a run log.
 
+use std::collections::HashMap;
+
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
+use dagmar_common::graph::{Graph, NodeKind, Task};
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
 
 /// Visits every step, including each step of frames that are stored folded.
@@ -16,4 +20,37 @@ pub fn for_each_step(
         })?;
     }
     Ok(())
+}
+
+/// The task of the step at a dot path.
+pub fn task_at<'g>(graph: &'g Graph, path: &str) -> Option<&'g Task> {
+    let last = graph.resolve_path(path)?.pop()?;
+    match graph.section(last.section).kind(last.node) {
+        NodeKind::Task(task) => Some(graph.task(task)),
+        _ => None,
+    }
+}
+
+/// [`task_at`] for all steps of a run, without searching the graph for each.
+pub(crate) struct TaskIndex<'g> {
+    graph: &'g Graph,
+    /// None where several tasks share a path, as branches do whose names are numbers.
+    by_pattern: HashMap<String, Option<&'g Task>>,
+}
+
+impl<'g> TaskIndex<'g> {
+    pub fn new(graph: &'g Graph) -> Self {
+        let mut by_pattern = HashMap::new();
+        for (path, task) in graph.steps() {
+            by_pattern
+                .entry(wildcard_path(&path))
+                .and_modify(|it| *it = None)
+                .or_insert(Some(task));
+        }
+        TaskIndex { graph, by_pattern }
+    }
+
+    pub fn get(&self, path: &str) -> Option<&'g Task> {
+        self.by_pattern.get(&wildcard_path(path))?.or_else(|| task_at(self.graph, path))
+    }
 }

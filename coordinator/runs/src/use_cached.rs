@@ -4,12 +4,12 @@ use dagmar_api::{StartMode, StartedRun};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
-use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
+use dagmar_coordinator_core::retry::RetryPlanner;
 
 use crate::archive::Archive;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::not_ended_error;
-use crate::retry::plan::{self, Listing};
+use crate::retry::plan::{self, Listing, ReusePlan};
 use crate::{ImportedSteps, RunBackend, RunLaunch};
 
 pub(crate) fn submit(
@@ -21,10 +21,9 @@ pub(crate) fn submit(
     submission.context.original_run_id = Some(source.to_string());
     let (archive, plan) = plan(backend, &submission, source)?;
     if let Some(tree) = backend.working_tree() {
-        tree.check_restore(&archive, &submission, &plan)?;
-        tree.restore(&archive, &submission, &plan)?;
+        tree.restore(&archive, &submission, &plan.steps, &plan.findings.written)?;
     }
-    let import = ImportedSteps { generation: 0, steps: plan.encode_steps(), inputs_verified: true };
+    let import = ImportedSteps { generation: 0, steps: plan.steps.encode_steps() };
     let started = backend.start(RunLaunch { submission, import: Some(import) }, mode)?;
     Ok(StartedRun { plan: Some(plan::describe(&plan, Listing::Notable)), ..started })
 }
@@ -33,16 +32,16 @@ pub(crate) fn plan(
     backend: &impl RunBackend,
     submission: &Submission,
     source: &RunId,
-) -> Result<(Archive, RetryPlan), Error> {
+) -> Result<(Archive, ReusePlan), Error> {
     let archive = backend.archive_if_ended(source)?.ok_or_else(|| not_ended_error(source))?;
     let (recorded, graph) = (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
-    let changes = changes::find(
+    let (changes, findings) = changes::find(
         backend,
         &archive,
         submission,
         [&recorded, &graph],
         InvalidationScope::NewRun,
     )?;
-    let plan = plan::build(&archive, RetryPlanner::reusing(&graph, source.clone(), changes))?;
-    Ok((archive, plan))
+    let steps = plan::build(&archive, RetryPlanner::reusing(&graph, source.clone(), changes))?;
+    Ok((archive, ReusePlan { steps, findings }))
 }

@@ -17,10 +17,9 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::step_path::format_step_path;
-use dagmar_storage::code_snapshot::SnapshotTexts;
+use dagmar_storage::BlobStore;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
-use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -55,7 +54,7 @@ impl Workspaces {
         if start.task.keep.is_empty() {
             return Ok(());
         }
-        let key = checkpoint_key(start, &self.project_inputs(start)?);
+        let key = checkpoint_key(start);
         let directory = task_directory(&start.task, workspace);
         match self
             .adopt_sent_checkpoint(start, key)
@@ -84,23 +83,6 @@ impl Workspaces {
         let trial = (start.name.run_id.as_str(), start.fence);
         remote.set_checkpoint(key, trial, Some(list))?;
         remote.set_checkpoint(sent, trial, None)
-    }
-
-    /// The files of its project that a trial reads, with their hashes.
-    fn project_inputs(&self, start: &StartTrial) -> Result<String, Error> {
-        let Some(code) = start.code_snapshot else { return Ok(String::new()) };
-        let snapshot = self.project(code)?;
-        let texts = SnapshotTexts::new(self, &snapshot);
-        let values: Vec<_> = start.scope.flatten().into_iter().collect();
-        let context = InputContext::new("", &values).with_snapshot();
-        let text = |_: &str, blob: Option<Digest>| texts.read(blob?);
-        // Against an empty project, each file that is read is a change.
-        let (empty, current) =
-            (InputFingerprints::default(), InputFingerprints::of_snapshot(&snapshot));
-        let inputs = InputComparison::new([&empty, &current], &context, &text).changes(&start.task);
-        let lines =
-            inputs.iter().filter_map(|it| Some(format!("{} {}\n", it.subject, it.blobs()[1]?)));
-        Ok(lines.collect())
     }
 
     fn unpack_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
@@ -291,9 +273,10 @@ pub fn sent_checkpoint_key(run: &RunId, path: &str, project: Digest) -> Digest {
     Digest::of(format!("sent {run}\n{path}\n{project}").as_bytes())
 }
 
-/// The checkpoint key: a hash of the run, the step, its inputs, and the project files in `inputs`.
-fn checkpoint_key(start: &StartTrial, inputs: &str) -> Digest {
-    let mut text = format!("{}\n{}\n{inputs}", start.name.run_id, start.name.path);
+/// The checkpoint key: a hash of the run, the step, its values and its artifacts. Project files do
+/// not count, so that a step continues after the bug that crashed it was fixed.
+fn checkpoint_key(start: &StartTrial) -> Digest {
+    let mut text = format!("{}\n{}\n", start.name.run_id, start.name.path);
     text += &format!("{:?}\n{:?}\n", start.task.function, start.task.environment);
     for (name, value) in start.scope.flatten() {
         text += &format!("{name}={}\n", value.raw_json());

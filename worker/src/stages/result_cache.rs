@@ -38,7 +38,6 @@ use super::{EndedTrial, Workspace, task_directory};
 use crate::container::local_image_digests;
 use crate::executor::spawn_failure_outcome;
 use crate::run_as;
-use crate::task::host_inputs;
 
 /// The run log names this many changes.
 const LISTED_CHANGES_MAX: usize = 20;
@@ -342,15 +341,12 @@ impl Workspaces {
         base: &Path,
         image: Option<String>,
     ) -> Result<CacheKey, Error> {
-        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
-        let secret_cache = self.secret_caches.for_trial(start);
-        let host_hashes =
-            host_inputs::hashes([&*start.task], environment, base, &secret_cache, self.salt()?);
+        self.salt()?;
         let (artifacts, patterns) = (start.scope.artifacts(), start.task.catalog.get.iter());
         let inputs = patterns.map(|text| tree::select(self, &artifacts, &parse_pattern(text)?));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         // Steps may have left links to files that only this process can read.
-        let found = run_as::impersonate(|| cache_key(start, &inputs, base, host_hashes));
+        let found = run_as::impersonate(|| cache_key(start, &inputs, base));
         let mut cache_key =
             found.map_err(|error| Error::storage("read the files in", base, &error))?;
         // A name with a digest identifies the image, even on a worker that has not pulled it.

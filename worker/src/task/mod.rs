@@ -3,10 +3,8 @@
 mod dotenv;
 pub mod environment;
 pub mod exported_variables;
-pub mod host_inputs;
 pub mod output_error;
 pub mod outputs;
-pub mod packages;
 pub mod parameters;
 pub mod python;
 pub mod secret_cache;

@@ -13,20 +13,31 @@ use dagmar_common::record::NodeRecord;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::scope::Rank;
 
+use super::PlanReason;
+
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
     /// The changed parameters.
     pub parameters: BTreeSet<Arc<str>>,
     /// Compares the items of a map in both runs, if their initial parameters determine them.
     pub item_edit: &'a dyn Fn(&MapItems) -> Option<ListEdit>,
-    /// Whether a task in a map may read the whole list of this name, beside its item.
-    pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
-    /// Lists the changed inputs of the task at a path, such as `file a.csv`.
-    pub changed_files: &'a dyn Fn(&str, &Task) -> Vec<String>,
+    /// The parameters that tasks have used, by path with `*` for the numbers of frames. A task that
+    /// is absent depends on all that it is given.
+    pub used_values: &'a BTreeMap<String, UsedValues>,
+    /// The steps whose inputs have changed, by dot path.
+    pub changed_inputs: &'a BTreeMap<Arc<str>, Vec<PlanReason>>,
     /// Whether a stub stands in for the earlier run's step of the same name.
     pub has_stand_ins: bool,
     /// Collects the outputs of the earlier run's steps. Called only if steps were reordered.
     pub output_names: &'a dyn Fn() -> OutputNames,
+}
+
+/// The parameters on which the results of a task depend.
+#[derive(Clone, Debug, Default)]
+pub struct UsedValues {
+    pub names: BTreeSet<String>,
+    /// The task also depends on every other parameter, except for the list of its map.
+    pub sees_all: bool,
 }
 
 /// The difference between two lists.
@@ -62,7 +73,9 @@ impl OutputNames {
 #[derive(Clone, Debug, Default)]
 pub struct GraphChanges {
     /// Without a reason, a step that has succeeded keeps its result.
-    pub(super) reasons: BTreeMap<String, Vec<String>>,
+    pub(super) reasons: BTreeMap<String, Vec<PlanReason>>,
+    /// Steps in single items or iterations whose inputs have changed, by dot path.
+    pub(super) instances: BTreeMap<Arc<str>, Vec<PlanReason>>,
     /// Composites of which only some nested steps have changed.
     partly_changed: BTreeSet<String>,
     /// Maps whose unchanged items keep their results, each with the name of its list and the edit.
@@ -89,6 +102,9 @@ impl GraphChanges {
         };
         comparison.compare_sections("", Some(SectionNo(0)), SectionNo(0));
         let mut changes = comparison.changes;
+        let instances =
+            external.changed_inputs.iter().filter(|(path, _)| wildcard_path(path) != ***path);
+        changes.instances = instances.map(|(path, why)| (path.clone(), why.clone())).collect();
         // Generated sections, and branches whose names are numbers, share paths.
         let mut seen = BTreeSet::new();
         changes.tasks.retain(|path| seen.insert(path.clone()));
@@ -107,9 +123,16 @@ impl GraphChanges {
     }
 
     /// Why a task runs again: its own reasons, or those of an enclosing step.
-    pub(super) fn reasons_for(&self, path: &str) -> Vec<String> {
+    pub(super) fn reasons_for(&self, path: &str) -> Vec<PlanReason> {
         let mut reasons = self_and_ancestors(path).filter_map(|step| self.reasons.get(step));
         reasons.find(|reasons| !reasons.is_empty()).cloned().unwrap_or_default()
+    }
+
+    /// Why the step at a dot path runs again, if the cause lies in the step itself.
+    pub(super) fn own_reasons(&self, path: &str) -> Vec<PlanReason> {
+        let reasons = self.reasons.get(&wildcard_path(path)).into_iter();
+        let reasons = reasons.chain(self.instances.get(path)).flatten();
+        reasons.filter(|reason| !reason.is_inherited()).cloned().collect()
     }
 
     /// Whether the changed graph has such a step.
@@ -120,6 +143,7 @@ impl GraphChanges {
     /// Whether a step has to run again, because of itself or of a step before it.
     pub(super) fn is_changed(&self, path: &str) -> bool {
         self.reasons.get(&wildcard_path(path)).is_none_or(|reasons| !reasons.is_empty())
+            || self.instances.contains_key(path)
     }
 
     pub(super) fn is_partly_changed(&self, path: &str) -> bool {
@@ -131,6 +155,7 @@ impl GraphChanges {
         let pattern = wildcard_path(path);
         let mut steps = self_and_ancestors(&pattern).map(|step| self.reasons.get(step));
         steps.any(|reasons| reasons.is_none_or(|reasons| !reasons.is_empty()))
+            || self.instances.contains_key(path)
             || self.is_in_changed_item(path)
     }
 
@@ -201,23 +226,22 @@ impl Comparison<'_> {
                 Some(previous) => self.compare_nodes(&path, [previous.kind, section.kind(node)]),
                 None => {
                     self.compare_nodes(&path, [NodeKind::Stub, section.kind(node)]);
-                    vec!["new step".to_owned()]
+                    vec![PlanReason::NewStep]
                 }
             };
             self.deciding.truncate(enclosing);
             if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
                 step_reasons.extend(
-                    (previous.needs != current.needs).then(|| "dependencies changed".to_owned()),
+                    (previous.needs != current.needs)
+                        .then_some(PlanReason::DefinitionChanged("dependencies")),
                 );
                 step_reasons.extend(
                     (previous.condition != current.condition)
-                        .then(|| "condition changed".to_owned()),
+                        .then_some(PlanReason::DefinitionChanged("condition")),
                 );
             }
             let reordered = reordered.get(name);
-            step_reasons.extend(
-                reordered.map(|value| format!("order of the steps that write {value} changed")),
-            );
+            step_reasons.extend(reordered.map(|value| PlanReason::WritersReordered(value.clone())));
             reasons.insert(node, step_reasons);
         }
         let is_partly = |node: &NodeNo| {
@@ -285,7 +309,7 @@ impl Comparison<'_> {
     }
 
     /// Compares two nodes of one name, and the steps that they hold.
-    fn compare_nodes(&mut self, path: &str, kinds: [NodeKind; 2]) -> Vec<String> {
+    fn compare_nodes(&mut self, path: &str, kinds: [NodeKind; 2]) -> Vec<PlanReason> {
         match kinds {
             [NodeKind::Task(earlier), NodeKind::Task(task)] => {
                 self.changes.tasks.push(path.to_owned());
@@ -297,11 +321,18 @@ impl Comparison<'_> {
             [NodeKind::Approval(earlier), NodeKind::Approval(approval)] => {
                 let [graph, changed] = self.graphs;
                 let differs = graph.approval_message(earlier) != changed.approval_message(approval);
-                differs.then(|| "approval message changed".to_owned()).into_iter().collect()
+                let message = differs.then_some(PlanReason::DefinitionChanged("approval message"));
+                // The approval was granted for the earlier values.
+                let list = self.changes.enclosing_list(path).map(|(name, _)| name);
+                let parameters = self.external.parameters.iter().filter(|name| Some(*name) != list);
+                message
+                    .into_iter()
+                    .chain(parameters.cloned().map(PlanReason::ParameterChanged))
+                    .collect()
             }
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
-                vec!["step type changed".to_owned()]
+                vec![PlanReason::DefinitionChanged("step type")]
             }
             [NodeKind::Task(_), NodeKind::Stub] if self.external.has_stand_ins => {
                 self.changes.tasks.push(path.to_owned());
@@ -311,12 +342,15 @@ impl Comparison<'_> {
                 if matches!(kind, NodeKind::Task(_)) {
                     self.changes.tasks.push(path.to_owned());
                 }
-                (earlier != kind).then(|| "step type changed".to_owned()).into_iter().collect()
+                (earlier != kind)
+                    .then_some(PlanReason::DefinitionChanged("step type"))
+                    .into_iter()
+                    .collect()
             }
         }
     }
 
-    fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<String> {
+    fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
             (earlier.function != task.function, "command"),
@@ -328,10 +362,10 @@ impl Comparison<'_> {
             (earlier.returns != task.returns, "declared outputs"),
             (earlier.secrets.declared() != task.secrets.declared(), "secrets"),
         ];
-        let mut differences: Vec<String> = fields
+        let mut differences: Vec<PlanReason> = fields
             .iter()
             .filter(|(differs, _)| *differs)
-            .map(|(_, name)| format!("{name} changed"))
+            .map(|(_, name)| PlanReason::DefinitionChanged(name))
             .collect();
         let names: BTreeSet<&String> =
             previous.env.iter().chain(&current.env).map(|(name, _)| name).collect();
@@ -341,7 +375,7 @@ impl Comparison<'_> {
         let variables = names
             .into_iter()
             .filter(|name| value(&previous.env, name) != value(&current.env, name));
-        differences.extend(variables.map(|name| format!("variable {name} changed")));
+        differences.extend(variables.cloned().map(PlanReason::VariableChanged));
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let affects_task = |name: &&Arc<str>| {
             if task.referenced_names().any(|referenced| *referenced == ***name) {
@@ -349,14 +383,17 @@ impl Comparison<'_> {
             }
             // The items of an edited list are compared one by one.
             let is_list = Some(*name) == list;
-            match task.arguments {
-                Some(_) => !is_list && self.deciding.contains(name),
-                None => !is_list || (self.external.reads_list)(task, name),
+            let decides = !is_list && self.deciding.contains(name);
+            match (&task.arguments, self.external.used_values.get(path)) {
+                (Some(_), _) => decides,
+                (None, Some(used)) if used.names.contains(&***name) => true,
+                (None, Some(used)) if !used.sees_all => decides,
+                (None, _) => !is_list,
             }
         };
         let parameters = self.external.parameters.iter().filter(affects_task);
-        differences.extend(parameters.map(|name| format!("parameter {name} changed")));
-        differences.extend((self.external.changed_files)(path, task));
+        differences.extend(parameters.cloned().map(PlanReason::ParameterChanged));
+        differences.extend(self.external.changed_inputs.get(path).into_iter().flatten().cloned());
         differences
     }
 
@@ -364,7 +401,7 @@ impl Comparison<'_> {
     /// items could look at the whole list.
     fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<(Arc<str>, ListEdit)> {
         let CompositeMode::Map { items, body, .. } = mode else { return None };
-        // Any further changed parameter makes all steps run again.
+        // Any further list that has changed makes all items run again.
         let name = items.source_names().find_map(|name| self.external.parameters.get(name))?;
         let (graph, section) = (self.graphs[1], self.graphs[1].section(*body));
         let is_plain = |node| {
@@ -382,7 +419,7 @@ impl Comparison<'_> {
         path: &str,
         earlier: Option<CompositeNo>,
         composite: CompositeNo,
-    ) -> Vec<String> {
+    ) -> Vec<PlanReason> {
         let [graph, changed] = self.graphs;
         let earlier = earlier.map(|earlier| graph.composite(earlier));
         let composite = changed.composite(composite);
@@ -417,12 +454,12 @@ impl Comparison<'_> {
             normalized_mode(&earlier.mode) == normalized_mode(&composite.mode)
         });
         if composite.is_dynamic() && earlier_bodies != bodies.len() {
-            vec!["section is generated at run time".to_owned()]
+            vec![PlanReason::GeneratedSection]
         } else if !is_same {
-            vec!["control flow settings changed".to_owned()]
+            vec![PlanReason::DefinitionChanged("control flow settings")]
         } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
-            vec!["loop body changed".to_owned()]
+            vec![PlanReason::DefinitionChanged("loop body")]
         } else {
             if differs {
                 self.changes.partly_changed.insert(path.to_owned());
@@ -437,7 +474,7 @@ fn propagate_downstream(
     graph: &Graph,
     number: SectionNo,
     mut sources: Vec<NodeNo>,
-    reasons: &mut BTreeMap<NodeNo, Vec<String>>,
+    reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
 ) {
     let section = graph.section(number);
     let finalizers = graph.conditions.iter();
@@ -447,7 +484,7 @@ fn propagate_downstream(
         if let Some(step_reasons) =
             reasons.get_mut(&node).filter(|step_reasons| step_reasons.is_empty())
         {
-            step_reasons.push("follows all other steps".to_owned());
+            step_reasons.push(PlanReason::FollowsAllSteps);
             sources.push(node);
         }
     }
@@ -456,7 +493,7 @@ fn propagate_downstream(
             if let Some(step_reasons) =
                 reasons.get_mut(target).filter(|step_reasons| step_reasons.is_empty())
             {
-                step_reasons.push(format!("depends on {}", section.name(node)));
+                step_reasons.push(PlanReason::DependsOn(section.name(node).to_owned()));
                 sources.push(*target);
             }
         }

@@ -4,15 +4,16 @@
 mod changes;
 mod outcomes;
 mod plan;
+mod reason;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_common::artifact::{self, Artifact};
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{LogIndex, RunId};
+pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
+use dagmar_common::artifact;
+use dagmar_common::graph::{EdgeKind, Graph};
+use dagmar_common::ids::RunId;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
 use dagmar_common::record::compare::wildcard_path;
@@ -20,7 +21,8 @@ use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::{NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value};
-use outcomes::StepOutcomes;
+use outcomes::{StepOutcome, StepOutcomes};
+pub use reason::{FileChange, PlanReason};
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};
 
@@ -69,7 +71,7 @@ struct RerunSet {
     reopens_composites: bool,
     /// Steps that rerun because the graph has changed.
     changes: Option<GraphChanges>,
-    /// Non-idempotent steps that keep their results although `changes` has them.
+    /// Non-idempotent steps that keep their results, although they or steps before them changed.
     protected: BTreeSet<Arc<str>>,
 }
 
@@ -85,20 +87,16 @@ pub struct RetryPlan {
     selection: RetrySelection,
     is_empty: bool,
     summary: PlanSummary,
-    /// By the path of the step without numbers of frames, and the key of the output: the newest one.
-    artifacts: BTreeMap<(String, Arc<str>), OutputArtifact>,
-    /// The steps that run again, by path without numbers of frames.
-    reruns: BTreeSet<String>,
     stored_results: Vec<StoredResult>,
+    traces: Vec<StoredResult>,
+    outdated: Option<OutdatedStep>,
 }
 
-/// An artifact of a reused step.
-#[derive(Debug)]
-struct OutputArtifact {
-    ended: Option<LogIndex>,
-    position: Vec<u32>,
-    step: Arc<str>,
-    artifact: Artifact,
+/// A successful step with `idempotent: false` whose result is no longer valid.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutdatedStep {
+    pub path: Arc<str>,
+    pub reasons: Vec<PlanReason>,
 }
 
 /// An output that refers to the catalog.
@@ -147,14 +145,15 @@ impl<'a> RetryPlanner<'a> {
     ) -> Self {
         let mut planner = RetryPlanner::new(graph, selection);
         planner.outcomes.add_non_idempotent(&changes.regenerated_non_idempotent);
+        changes.instances.keys().for_each(|path| planner.outcomes.mark_frames(path));
         RetryPlanner { changes: Some(changes), ..planner }
     }
 
     /// Plans a new run that reuses the valid results of `source`.
     pub fn reusing(graph: &'a Graph, source: RunId, changes: GraphChanges) -> Self {
-        let mut planner = RetryPlanner::new(graph, RetrySelection::AllFailed);
+        let mut planner = RetryPlanner::with_changes(graph, RetrySelection::AllFailed, changes);
         planner.outcomes.clear_non_idempotent();
-        RetryPlanner { changes: Some(changes), source: Some(source), ..planner }
+        RetryPlanner { source: Some(source), ..planner }
     }
 
     pub fn push(&mut self, entry: &RunLogEntry) {
@@ -188,9 +187,22 @@ impl<'a> RetryPlanner<'a> {
         {
             rerun.protect(path)?;
         }
+        let outdated = rerun.first_outdated(self.graph, &self.outcomes);
         let (source, selection) = (self.source, self.selection);
-        Ok(RetryPlan { rerun, source, selection, is_empty, ..RetryPlan::default() })
+        Ok(RetryPlan { rerun, source, selection, is_empty, outdated, ..RetryPlan::default() })
     }
+}
+
+/// Whether a step runs because of how other steps ended: a failure handler or a finalizer.
+fn is_handler(graph: &Graph, path: &str) -> bool {
+    let Some(step) = graph.resolve_path(path).and_then(|mut steps| steps.pop()) else {
+        return false;
+    };
+    let section = graph.section(step.section);
+    let leads_here =
+        |node| section.edges(node).iter().any(|it| it == (EdgeKind::OnFailure, step.node));
+    graph.condition(step.section, step.node).is_some_and(|it| it.finalizer.is_some())
+        || section.nodes().any(leads_here)
 }
 
 /// The items on the way to a step, each with the path of its composite.
@@ -210,7 +222,9 @@ impl RerunSet {
             !changes.has_step(path)
                 && !changes.regenerated_non_idempotent.contains(&wildcard_path(path))
         });
-        if is_removed || !self.contains(path) {
+        let is_affected = self.follows_selection(path)
+            || self.changes.as_ref().is_some_and(|changes| changes.is_affected(path));
+        if is_removed || !is_affected {
             return Ok(());
         }
         let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(path);
@@ -219,6 +233,27 @@ impl RerunSet {
         }
         self.protected.insert(path.clone());
         Ok(())
+    }
+
+    /// A handler is not outdated just because the steps before it run again: it has reported how
+    /// they ended then.
+    fn first_outdated(&self, graph: &Graph, outcomes: &StepOutcomes) -> Option<OutdatedStep> {
+        let changes = self.changes.as_ref()?;
+        let mut successful =
+            self.protected.iter().filter(|path| outcomes.get(path) == StepOutcome::Succeeded);
+        successful.find_map(|path| {
+            let mut reasons = changes.own_reasons(path);
+            if reasons.is_empty() {
+                if is_handler(graph, path) {
+                    return None;
+                }
+                reasons = changes.reasons_for(&wildcard_path(path));
+            }
+            if reasons.is_empty() {
+                reasons.push(PlanReason::DependsOnRerun);
+            }
+            Some(OutdatedStep { path: path.clone(), reasons })
+        })
     }
 
     /// Whether something runs again in items that ended identically.
@@ -323,11 +358,6 @@ impl RetryPlan {
         if self.rerun.changes.as_ref().is_some_and(|changes| !changes.has_step(&node.path)) {
             return Ok(());
         }
-        if runs_again {
-            self.reruns.insert(wildcard_path(&node.path));
-        } else if node.status == NodeStatus::Succeeded {
-            self.record_artifacts(&node);
-        }
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
             node.reason = MAY_HAVE_RUN.into();
@@ -336,14 +366,20 @@ impl RetryPlan {
         let is_reused = has_result && !runs_again;
         let is_cache_hit =
             node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
+        // A new run needs an approval of its own.
+        let is_approved = self.source.is_none() && node.approval.is_some();
         if node.attempts.is_empty()
-            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit))
+            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || is_approved))
         {
             return Ok(());
         }
         self.reused_count += u64::from(is_reused && node.status == NodeStatus::Succeeded);
         if is_reused {
             self.stored_results.extend(StoredResult::of_step(&node));
+            let trace =
+                node.outputs.iter().find(|(key, _)| OutputKind::Trace.matches(key)).cloned();
+            let step = node.path.clone();
+            self.traces.extend(trace.map(|(key, value)| StoredResult { step, key, value }));
         } else {
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
@@ -364,23 +400,14 @@ impl RetryPlan {
         Ok(())
     }
 
-    fn record_artifacts(&mut self, node: &NodeRecord) {
-        for (key, value) in &node.outputs {
-            let Some(artifact) = Artifact::from_output(key, value).filter(Artifact::is_stored)
-            else {
-                continue;
-            };
-            let (key, ended) = ((wildcard_path(&node.path), key.clone()), node.end_index);
-            if self.artifacts.get(&key).is_none_or(|existing| existing.ended <= ended) {
-                let (position, step) = (artifact::position(value), node.path.clone());
-                self.artifacts.insert(key, OutputArtifact { ended, position, step, artifact });
-            }
-        }
+    /// Whether the step at a dot path loses its result: it runs again, or was removed.
+    pub fn discards(&self, path: &str) -> bool {
+        self.rerun.contains(path)
     }
 
-    /// The steps that run again, by path without numbers of frames.
-    pub fn reruns(&self) -> &BTreeSet<String> {
-        &self.reruns
+    /// The first step that keeps an invalid result, because it must not run twice.
+    pub fn outdated_step(&self) -> Option<&OutdatedStep> {
+        self.outdated.as_ref()
     }
 
     /// All tasks of a changed graph, in order of declaration: whether they run, and why.
@@ -395,11 +422,9 @@ impl RetryPlan {
         self.is_empty
     }
 
-    /// The artifacts of reused steps, each with its step's path. Later ones replace earlier ones.
-    pub fn artifacts(&self) -> Vec<(&str, &Artifact)> {
-        let mut outputs: Vec<_> = self.artifacts.values().collect();
-        outputs.sort_by_key(|output| (output.ended, &output.position));
-        outputs.into_iter().map(|output| (&*output.step, &output.artifact)).collect()
+    /// The outputs that name the traces of reused steps.
+    pub fn traces(&self) -> &[StoredResult] {
+        &self.traces
     }
 
     /// The reused results that refer to the catalog.

@@ -132,7 +132,7 @@ impl StepOutcomes {
     }
 
     /// Notes every frame that the path leads through.
-    fn mark_frames(&mut self, path: &str) {
+    pub fn mark_frames(&mut self, path: &str) {
         let segments: Vec<&str> = path.split('.').collect();
         // Names of steps and keys of frames alternate.
         for index in (1..segments.len()).step_by(2) {

@@ -97,10 +97,13 @@ impl RerunSearch<'_> {
             let targets = section.edges(node).targets.iter();
             sources.extend(targets.copied().filter(|target| reached.insert(*target)));
         }
-        // A step that must not run twice keeps its result, whatever ran before it.
-        rerun_nodes.extend(
-            reached.into_iter().filter(|node| !outcomes.is_executed_non_idempotent(&path(*node))),
-        );
+        for node in reached {
+            if !outcomes.is_executed_non_idempotent(&path(node)) {
+                rerun_nodes.insert(node);
+            } else if !rerun_nodes.contains(&node) {
+                self.rerun.protected.insert(path(node).into());
+            }
+        }
         let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
         self.rerun.reopens_composites |= rerun_nodes.iter().any(is_composite);
         self.rerun.paths.extend(rerun_nodes.into_iter().map(|node| path(node).into()));
@@ -140,7 +143,9 @@ impl RerunSearch<'_> {
             } else if is_cause || causes == Causes::AllFailed {
                 self.search_frame(body, &indices, causes)
             } else {
-                !self.selected.is_empty() && self.search_frame(body, &indices, Causes::Cancelled)
+                let has_changes = self.changes.is_some_and(|changes| !changes.instances.is_empty());
+                (has_changes || !self.selected.is_empty())
+                    && self.search_frame(body, &indices, Causes::Cancelled)
             };
             is_source |= runs_again;
             if runs_again && composite.is_loop() {

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
-use super::RerunSet;
 use super::changes::{GraphChanges, enclosing};
+use super::{PlanReason, RerunSet};
 
-const NEW_ITEM: &str = "new item";
-const NOT_REACHED: &str = "not reached in the earlier run";
+/// How many changed inputs are named for all items of a task together.
+const ITEM_REASONS_MAX: usize = 5;
 
 /// The plan for one task, over all items and iterations around it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct TaskPlan {
     /// Instances that run again, as far as the earlier run had them.
     pub rerun: u64,
     /// Empty for a task that succeeded and has not changed.
-    pub reasons: Vec<String>,
+    pub reasons: Vec<PlanReason>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) struct PlanSummary {
     steps: BTreeMap<String, Instances>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Instances {
     reused: u64,
     /// Failures that stay as they are.
@@ -47,25 +47,31 @@ struct Instances {
     skipped: u64,
     rerun: u64,
     /// Why the first of them runs again.
-    reason: Option<&'static str>,
+    reason: Option<PlanReason>,
+    /// The first changed inputs of single instances.
+    changed_inputs: Vec<PlanReason>,
 }
 
 impl PlanSummary {
     pub fn push(&mut self, node: &NodeRecord, rerun_set: &RerunSet, is_selected: bool) {
         let Some(changes) = &rerun_set.changes else { return };
         let instances = self.steps.entry(wildcard_path(&node.path)).or_default();
+        for reason in changes.instances.get(&node.path).into_iter().flatten() {
+            let listed = &mut instances.changed_inputs;
+            if listed.len() < ITEM_REASONS_MAX && !listed.contains(reason) {
+                listed.push(reason.clone());
+            }
+        }
         let reason = match (node.status, rerun_set.contains(&node.path)) {
-            _ if changes.is_in_changed_item(&node.path) => NEW_ITEM,
+            _ if changes.is_in_changed_item(&node.path) => PlanReason::NewItem,
             (NodeStatus::Succeeded, false) => return instances.reused += 1,
             (NodeStatus::Skipped, false) => return instances.skipped += 1,
             (NodeStatus::Failed, false) => return instances.failed += 1,
-            (NodeStatus::Succeeded, true) if is_selected => "selected",
-            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => {
-                "depends on a step that runs again"
-            }
-            (NodeStatus::Failed, true) => "failed before",
-            _ if node.attempts.is_empty() => NOT_REACHED,
-            (_, true) => "cancelled before",
+            (NodeStatus::Succeeded, true) if is_selected => PlanReason::Selected,
+            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => PlanReason::DependsOnRerun,
+            (NodeStatus::Failed, true) => PlanReason::FailedBefore,
+            _ if node.attempts.is_empty() => PlanReason::NotReached,
+            (_, true) => PlanReason::CancelledBefore,
             (_, false) => return instances.failed += 1,
         };
         instances.rerun += 1;
@@ -77,29 +83,30 @@ impl PlanSummary {
     }
 
     pub fn task_plan(&self, path: &str, changes: &GraphChanges) -> TaskPlan {
-        let instances = self.steps.get(path).copied().unwrap_or_default();
+        let instances = self.steps.get(path).cloned().unwrap_or_default();
         let growth = changes.enclosing_list(path).map_or(0, |(_, edit)| edit.growth);
         let (reused, rerun) = (instances.reused, instances.rerun.saturating_add_signed(growth));
-        let changed = changes.reasons_for(path);
-        let because = |reason: &str| vec![reason.to_owned()];
+        let changed = [changes.reasons_for(path), instances.changed_inputs].concat();
+        let because = |reason| vec![reason];
         let (action, reasons) = match (rerun > 0, reused + instances.failed > 0) {
             (false, true) if !changed.is_empty() => {
-                let changed = changed.join(", ");
-                (TaskAction::Reuse, vec![format!("not idempotent (changed: {changed})")])
+                (TaskAction::Reuse, because(PlanReason::NotIdempotent(changed)))
             }
             _ if !changed.is_empty() => (TaskAction::Run, changed),
-            (true, _) => (TaskAction::Run, because(instances.reason.unwrap_or(NEW_ITEM))),
+            (true, _) => {
+                (TaskAction::Run, because(instances.reason.unwrap_or(PlanReason::NewItem)))
+            }
             (false, true) if instances.failed > 0 => {
-                (TaskAction::Reuse, because("failed, but not selected"))
+                (TaskAction::Reuse, because(PlanReason::FailedButNotSelected))
             }
             (false, true) => (TaskAction::Reuse, Vec::new()),
             (false, false) if instances.skipped > 0 => {
-                (TaskAction::Skip, because("as in the earlier run"))
+                (TaskAction::Skip, because(PlanReason::SkippedBefore))
             }
             (false, false) if self.is_in_settled_step(path) => {
-                (TaskAction::Skip, because(NOT_REACHED))
+                (TaskAction::Skip, because(PlanReason::NotReached))
             }
-            (false, false) => (TaskAction::Run, because(NOT_REACHED)),
+            (false, false) => (TaskAction::Run, because(PlanReason::NotReached)),
         };
         TaskPlan { path: path.to_owned(), action, reused, rerun, reasons }
     }

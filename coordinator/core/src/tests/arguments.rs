@@ -56,8 +56,8 @@ fn rerun(earlier: &Graph, changed: &Graph, parameter: &str) -> Vec<String> {
     let external = ExternalChanges {
         parameters: [parameter.into()].into(),
         item_edit: &|_| None,
-        reads_list: &|_, _| true,
-        changed_files: &|_, _| Vec::new(),
+        used_values: &Default::default(),
+        changed_inputs: &Default::default(),
         has_stand_ins: false,
         output_names: &OutputNames::default,
     };

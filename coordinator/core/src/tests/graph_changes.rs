@@ -1,20 +1,32 @@
 //! Changed pipelines that reuse results of an earlier run.
 
+use std::collections::BTreeMap;
+
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
+use dagmar_common::record::retry::RetrySelection;
 
 use super::builder::{Step, StepKind, graph, map, stub, task, try_graph};
 use super::harness::Harness;
 use super::random::{self, PARAMETERS, Rng, records, seeds};
 use crate::command::{Command, ImportRun, Payload};
 use crate::effect::Reply;
-use crate::retry::{ExternalChanges, GraphChanges, OutputNames, RetryPlan, RetryPlanner};
+use crate::retry::{
+    ExternalChanges, GraphChanges, OutputNames, PlanReason, RetryPlan, RetryPlanner,
+};
 
 /// Plans a run of the changed graph after the first run of a harness.
 fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
-    let run_log = || harness.state.node_records(RunNo(1)).expect("the run is not archived");
+    let changes = compare(harness, [graph, changed], &[]);
+    finish(harness, RetryPlanner::reusing(changed, RunId::new("run-1"), changes))
+}
+
+/// `edited` are the paths of the steps whose inputs have changed.
+fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) -> GraphChanges {
+    let reasons = vec![PlanReason::SourceChanged("f".to_owned())];
+    let changed_inputs = edited.iter().map(|path| ((*path).into(), reasons.clone())).collect();
     let output_names = || {
         let mut output_names = OutputNames::default();
         records(harness, RunNo(1)).iter().for_each(|node| output_names.push(node));
@@ -23,15 +35,18 @@ fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
     let external = ExternalChanges {
         parameters: Default::default(),
         item_edit: &|_| None,
-        reads_list: &|_, _| true,
-        changed_files: &|_, _| Vec::new(),
+        used_values: &BTreeMap::new(),
+        changed_inputs: &changed_inputs,
         has_stand_ins: true,
         output_names: &output_names,
     };
-    let changes = GraphChanges::between(graph, changed, &external);
-    let mut planner = RetryPlanner::reusing(changed, RunId::new("run-1"), changes);
+    GraphChanges::between(graph, changed, &external)
+}
+
+fn finish(harness: &Harness, mut planner: RetryPlanner<'_>) -> RetryPlan {
+    let run_log = || harness.state.node_records(RunNo(1)).expect("the run is not archived");
     run_log().for_each(|entry| planner.push(&entry));
-    let mut plan = planner.finish().expect("a new run can run everything");
+    let mut plan = planner.finish().expect("there is a plan");
     run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
     plan
 }
@@ -84,7 +99,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
     let plan = plan(&harness, &original, &changed);
     let reported = plan.tasks().map(|step| {
         let (path, kept, rerun) = (step.path, step.reused, step.rerun);
-        format!("{path} {kept}/{rerun} {}", step.reasons.join(", "))
+        format!("{path} {kept}/{rerun} {}", PlanReason::join(&step.reasons))
     });
     assert_eq!(
         reported.collect::<Vec<_>>(),
@@ -105,6 +120,50 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         ran,
         ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "tell"]
     );
+}
+
+#[test]
+fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
+    let body = [task("ask"), task("keep").needs(&["ask"]), task("beside")];
+    let graph = graph(&[map("each", "xs", &body), task("tell").needs(&["each"]), task("other")]);
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&[], &[]);
+    let changes = compare(&harness, [&graph, &graph], &["each.1.ask"]);
+    let plan = finish(&harness, RetryPlanner::reusing(&graph, RunId::new("run-1"), changes));
+    let ask = plan.tasks().find(|task| task.path == "each.*.ask").unwrap();
+    assert_eq!((ask.reused, ask.rerun), (2, 1));
+    assert_eq!(PlanReason::join(&ask.reasons), "source of f changed");
+    let mut next = start_run(&plan, &graph);
+    next.run_to_end(&[], &[]);
+    let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
+    assert_eq!(ran, ["each.1.ask", "each.1.keep", "tell"]);
+}
+
+#[test]
+fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it() {
+    let graph = graph(&[
+        task("order"),
+        task("pay").needs(&["order"]).non_idempotent(),
+        task("other"),
+        task("mail").non_idempotent().when("always()"),
+    ]);
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&[], &[]);
+    let outdated = |edited: &str, selected: &[&str]| {
+        let selection =
+            RetrySelection::new(selected.iter().map(|it| it.to_string()).collect(), false);
+        let changes = compare(&harness, [&graph, &graph], &[edited]);
+        let plan = finish(&harness, RetryPlanner::with_changes(&graph, selection, changes));
+        plan.outdated_step().map(|it| format!("{}: {}", it.path, PlanReason::join(&it.reasons)))
+    };
+    assert_eq!(outdated("other", &[]), None);
+    assert_eq!(outdated("order", &[]).as_deref(), Some("pay: depends on order"));
+    assert_eq!(outdated("mail", &[]).as_deref(), Some("mail: source of f changed"));
+    assert_eq!(outdated("pay", &["pay"]), None);
+    let selected = outdated("other", &["order"]);
+    assert_eq!(selected.as_deref(), Some("pay: depends on a step that runs again"));
 }
 
 #[test]

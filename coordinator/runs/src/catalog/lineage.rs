@@ -24,7 +24,7 @@ use dagmar_storage::tree::{self, Entry, EntryKind, Found, Layer, LayerContent, T
 use dagmar_storage::{BlobSource, hash};
 
 use super::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
-use crate::inputs::task_at;
+use crate::steps::task_at;
 
 /// A shorter prefix would match unrelated files.
 const PREFIX_DIGITS_MIN: usize = 6;

@@ -1,43 +1,68 @@
 //! Finds the steps of an archived run whose definition or inputs differ in a submission.
+//!
+//! A step with a trace is judged by it. For any other step nothing is guessed: only its definition
+//! and its values count, and the project files that have changed are listed for the user.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
+use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use dagmar_common::data;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::context::RunContext;
+use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::json_list;
 use dagmar_common::map_items::ItemsRequest;
-use dagmar_common::record::Submission;
-use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::time::WallTime;
+use dagmar_common::record::compare::{Difference, wildcard_path};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission};
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
-use dagmar_storage::code_snapshot::SnapshotTexts;
-use dagmar_storage::{
-    BlobSource, InputComparison, InputContext, InputFingerprints, StoredItems, UpstreamArtifacts,
+use dagmar_coordinator_core::retry::{
+    ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
+use dagmar_daemon::clock;
+use dagmar_storage::trace::{
+    Change, Doubt, FileState, FileView, KeyPart, LiveFiles, Trace, TracedPath,
+};
+use dagmar_storage::tree::Tree;
+use dagmar_storage::{BlobSource, StoredItems};
 
-use super::plan;
+use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
+use super::written_files::{
+    WriteOrigin, WrittenFiles, if_available, load_trace, period_of, state_of, without_dots,
+};
+use super::{plan, step_source};
 use crate::archive::Archive;
-use crate::code_snapshots::SourceHistory;
-use crate::images::ImageChanges;
-use crate::steps::for_each_step;
-use crate::{RunBackend, blobs};
+use crate::images::{self, ImagesByName};
+use crate::steps::{TaskIndex, for_each_step};
+use crate::{RunBackend, WorkingTree, blobs};
 
-/// How far the modification times of files can lag behind the clock, in microseconds.
-const FILE_TIME_SLACK_MICROS: i64 = 10_000;
-
-/// What invalidates a successful result.
+/// What invalidates a result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InvalidationScope {
     /// A change of the graph or of the parameters.
     Definitions,
-    /// Also of the files, images, variables and secrets that the step uses.
+    /// Also of the step's source, its image or the files in its trace.
     DefinitionsAndInputs,
-    /// For a new run: also the loss of the result. A stub stands for the step that it replaces.
+    /// For a new run: also all else that the cache checks, and the loss of the result. A stub stands
+    /// for the step that it replaces.
     NewRun,
+}
+
+/// What a comparison has found besides the steps that must run.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub written: WrittenFiles,
+    /// The project files that have changed, without those that the run wrote.
+    pub changed_files: Vec<Difference>,
+    /// The tasks that have results without a trace.
+    pub untraced: BTreeSet<String>,
+    /// By task: an input that could not be checked.
+    pub unchecked: BTreeMap<String, TracedPath>,
 }
 
 /// `graphs` are those of the archive and of the submission.
@@ -45,86 +70,305 @@ pub(crate) fn find(
     backend: &impl RunBackend,
     archive: &Archive,
     submission: &Submission,
-    graphs: [&Graph; 2],
+    [recorded, graph]: [&Graph; 2],
     scope: InvalidationScope,
-) -> Result<GraphChanges, Error> {
-    let ([recorded, graph], record) = (graphs, &archive.manifest.record);
-    let written = || written_values(archive);
-    let parameters: [BTreeMap<_, _>; 2] = [&record.initial_parameters, &submission.parameters]
-        .map(|values| values.iter().cloned().collect());
-    let item_edit = |items: &MapItems| item_edit(items, &parameters, backend);
-    let definitions = ExternalChanges {
-        parameters: changed_parameters(&parameters),
-        item_edit: &item_edit,
-        reads_list: &|_, _| true,
-        changed_files: &|_, _| Vec::new(),
-        has_stand_ins: scope == InvalidationScope::NewRun,
-        output_names: &written,
+) -> Result<(GraphChanges, Findings), Error> {
+    let (record, context) = (&archive.manifest.record, &submission.context);
+    let (tree, written) = (backend.working_tree(), WrittenFiles::of(archive, backend)?);
+    let mut snapshots = Snapshots { blobs: backend, loaded: HashMap::new() };
+    let snapshot = snapshots.get(project_snapshot(context))?;
+    let hashes = tree.map(|tree| tree.file_hashes()).unwrap_or_default();
+    let live = tree.map(|tree| LiveFiles { project: tree.root(), hashes: &hashes });
+    let is_in_place = context.code_snapshot.is_none();
+    let files = CurrentFiles::new(snapshot.as_deref().filter(|_| !is_in_place), live);
+    let mut review = StepReview {
+        scope,
+        context: &record.context,
+        tree,
+        images: match tree {
+            _ if scope == InvalidationScope::Definitions => ImagesByName::new(),
+            Some(tree) => tree.images(graph),
+            None => images::moved_on_client(&record.context, context),
+        },
+        traces: TraceCheck::new(backend, &files, &written, tree.and_then(|tree| tree.salt())),
+        snapshot: snapshot.as_deref(),
+        snapshots,
+        changed_sources: HashMap::new(),
+        changed_inputs: BTreeMap::new(),
+        used_values: BTreeMap::new(),
+        earlier_snapshots: BTreeSet::from_iter(project_snapshot(&record.context)),
+        findings: Findings::default(),
     };
-    if scope == InvalidationScope::Definitions {
-        return Ok(GraphChanges::between(recorded, graph, &definitions));
+    let tasks = TaskIndex::new(graph);
+    for_each_step(archive.entries(), |step| {
+        let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
+        let task = tasks.get(&step.path).filter(|_| has_result);
+        task.map_or(Ok(()), |task| review.add(&step, task))
+    })?;
+    let StepReview {
+        mut changed_inputs,
+        used_values,
+        mut snapshots,
+        earlier_snapshots,
+        mut findings,
+        ..
+    } = review;
+    if scope == InvalidationScope::NewRun {
+        let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
+        let lost = plan::steps_with_lost_results(archive, backend, &find_missing)?;
+        let changed = changed_outputs(&written, &files, is_in_place);
+        for (step, reason) in lost.into_iter().chain(changed) {
+            changed_inputs.entry(step).or_default().push(reason);
+        }
+        changed_inputs.retain(|step, _| tasks.get(step).is_some());
+    }
+    if let Some(snapshot) = &snapshot {
+        let earlier = earlier_snapshots.into_iter().map(|root| snapshots.get(Some(root)));
+        let earlier: Vec<_> = earlier.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        let root = tree.map(|tree| tree.root());
+        findings.changed_files = changed_files(record, &earlier, snapshot, &written, root);
     }
 
-    let tree = backend.working_tree();
-    let values = submission.parameters.iter();
-    let values = values.chain(&record.initial_parameters).chain(&record.final_parameters);
-    let mut input_context =
-        InputContext::new(&submission.context.pipeline_file, values).with_composite_bindings(graph);
-    let images = match tree {
-        Some(tree) => {
-            input_context = input_context.with_environment(tree.environment(graph)?);
-            ImageChanges::since(archive, tree.images(graph))?
-        }
-        None => ImageChanges::on_client(archive, &submission.context)?,
+    let parameters: [BTreeMap<_, _>; 2] = [&record.initial_parameters, &submission.parameters]
+        .map(|values| values.iter().cloned().collect());
+    let external = ExternalChanges {
+        parameters: changed_parameters(&parameters),
+        item_edit: &|items| item_edit(items, &parameters, backend),
+        used_values: &used_values,
+        changed_inputs: &changed_inputs,
+        has_stand_ins: scope == InvalidationScope::NewRun,
+        output_names: &|| written_values(archive),
     };
-    let old = SourceHistory::of(archive, backend)?;
-    let snapshot = blobs::snapshot_fingerprints(submission.context.code_snapshot, backend)?;
-    let root = tree.filter(|_| snapshot.is_none()).map(|tree| tree.root());
-    let new = match (root, snapshot) {
-        (Some(root), _) => {
-            InputFingerprints::read(root, graph.tasks.iter(), &input_context, old.latest())
-        }
-        // A run on a cluster has recorded no environment to compare with.
-        (None, snapshot) if archive.sources()?.is_empty() => snapshot.unwrap_or_default(),
-        (None, snapshot) => snapshot.unwrap_or_default().with_environment(&input_context),
-    };
-    let input_context = if root.is_none() { input_context.with_snapshot() } else { input_context };
-    let texts = SnapshotTexts::load(backend, submission.context.code_snapshot);
-    let text = |path: &str, blob: Option<Digest>| match root {
-        Some(root) => dagmar_storage::read_text_file(&root.join(path)),
-        None => texts.read(blob?),
-    };
-    let compare = |old| InputComparison::new([old, &new], &input_context, &text);
-    let comparisons: Vec<_> = old.versions().iter().map(compare).collect();
+    Ok((GraphChanges::between(recorded, graph, &external), Findings { written, ..findings }))
+}
 
-    // Files that steps wrote in place without storing them, and that have changed or are gone.
-    let lost_files = root.map_or_else(Vec::new, |_| comparisons[0].lost_files(graph.tasks.iter()));
-    let writers = writers(archive, &lost_files)?;
-    let lost_results = if scope == InvalidationScope::NewRun {
-        plan::tasks_with_lost_results(archive, backend, &|digests| {
-            blobs::missing(backend, digests)
-        })?
-    } else {
-        BTreeMap::new()
-    };
-    let artifacts = UpstreamArtifacts::for_retry(graph, root.is_none());
-    let changed_inputs = |path: &str, task: &Task| {
-        let is_artifact = |file: &str| artifacts.provides(file, path, task);
-        let mut reasons =
-            old.compare(path, |version| comparisons[version].changed_inputs(task, &is_artifact));
-        reasons.extend(images.rerun_reason(path, task));
-        for file in writers.get(path).into_iter().flatten() {
-            if !reasons.iter().any(|reason| reason.ends_with(file)) {
-                reasons.push(format!("output file {file}"));
+/// The project at the submission of a run, wherever its steps run.
+fn project_snapshot(context: &RunContext) -> Option<Digest> {
+    context.code_snapshot.or(context.in_place_snapshot)
+}
+
+struct Snapshots<'a> {
+    blobs: &'a dyn BlobSource,
+    loaded: HashMap<Digest, Option<Rc<Tree>>>,
+}
+
+impl Snapshots<'_> {
+    /// None if the run has no snapshot, or was imported without it.
+    fn get(&mut self, root: Option<Digest>) -> Result<Option<Rc<Tree>>, Error> {
+        let Some(root) = root else { return Ok(None) };
+        if let Some(known) = self.loaded.get(&root) {
+            return Ok(known.clone());
+        }
+        let tree = if_available(Tree::load_root(self.blobs, root))?.map(Rc::new);
+        self.loaded.insert(root, tree.clone());
+        Ok(tree)
+    }
+}
+
+/// Judges the steps of the earlier run one by one.
+struct StepReview<'a> {
+    scope: InvalidationScope,
+    /// That of the earlier run.
+    context: &'a RunContext,
+    tree: Option<&'a dyn WorkingTree>,
+    images: ImagesByName,
+    traces: TraceCheck<'a>,
+    /// That of the submission.
+    snapshot: Option<&'a Tree>,
+    snapshots: Snapshots<'a>,
+    changed_sources: HashMap<(&'a Task, Option<Digest>), bool>,
+    changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
+    used_values: BTreeMap<String, UsedValues>,
+    /// Those with which the submission's files are compared for the user.
+    earlier_snapshots: BTreeSet<Digest>,
+    findings: Findings,
+}
+
+impl<'a> StepReview<'a> {
+    fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
+        let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
+        let root = step.code_snapshot(self.context, None).or(project_snapshot(self.context));
+        self.add_used_values(step, trace.as_ref());
+        if trace.is_none() && step.status == NodeStatus::Succeeded {
+            self.findings.untraced.insert(wildcard_path(&step.path));
+            self.earlier_snapshots.extend(root);
+        }
+        if self.scope == InvalidationScope::Definitions {
+            return Ok(());
+        }
+        let mut reasons = Vec::from_iter(self.changed_image(step, task));
+        match &trace {
+            Some(trace) => reasons.extend(self.check_trace(step, task, trace, root)?),
+            None => reasons.extend(self.changed_source(task, root)?),
+        }
+        if !reasons.is_empty() {
+            self.changed_inputs.insert(step.path.clone(), reasons);
+        }
+        Ok(())
+    }
+
+    fn add_used_values(&mut self, step: &NodeRecord, trace: Option<&Trace>) {
+        if trace.is_none() && step.status != NodeStatus::Succeeded {
+            return;
+        }
+        let used = self.used_values.entry(wildcard_path(&step.path)).or_default();
+        used.sees_all |= trace.is_none();
+        for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
+            match part {
+                KeyPart::Value(name) => _ = used.names.insert(name.clone()),
+                KeyPart::ValueNames => used.sees_all = true,
+                _ => {}
             }
         }
-        reasons.iter_mut().for_each(|input| input.push_str(" changed"));
-        reasons.extend(lost_results.get(path).cloned());
-        reasons
+    }
+
+    fn changed_image(&self, step: &NodeRecord, task: &Task) -> Option<PlanReason> {
+        let name = task.environment.container.as_ref()?;
+        let is_same = self.images.get(name)?.contains(&images::image_of(step)?);
+        (!is_same).then(|| PlanReason::ImageChanged(name.clone()))
+    }
+
+    fn changed_source(
+        &mut self,
+        task: &'a Task,
+        root: Option<Digest>,
+    ) -> Result<Option<PlanReason>, Error> {
+        let Some(name) = step_source::name(task) else { return Ok(None) };
+        let (Some(old), Some(new)) = (self.snapshots.get(root)?, self.snapshot) else {
+            return Ok(None);
+        };
+        let compare = || step_source::has_changed(task, [&old, new], self.snapshots.blobs);
+        let has_changed = *self.changed_sources.entry((task, root)).or_insert_with(compare);
+        Ok(has_changed.then(|| PlanReason::SourceChanged(name.to_owned())))
+    }
+
+    fn check_trace(
+        &mut self,
+        step: &NodeRecord,
+        task: &Task,
+        trace: &Trace,
+        root: Option<Digest>,
+    ) -> Result<Vec<PlanReason>, Error> {
+        let (snapshot, started_at) = (self.snapshots.get(root)?, *period_of(step).start());
+        let attempt = TracedAttempt { step: &step.path, started_at, snapshot: snapshot.as_deref() };
+        let comparison = self.traces.compare(trace, attempt)?;
+        let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
+        let is_new_run = self.scope == InvalidationScope::NewRun;
+        let mut doubts = trace.doubts.iter();
+        let doubt = doubts.find(|it| is_new_run || matches!(it, Doubt::ChangedWhileRunning(_)));
+        reasons.extend(doubt.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
+        if is_new_run {
+            reasons.extend(self.check_host(task, trace));
+            let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
+            let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
+            if needs_lookup && reasons.is_empty() {
+                reasons.push(PlanReason::LeftToCache);
+            }
+        }
+        if let Some(path) = comparison.unknown {
+            self.findings.unchecked.entry(wildcard_path(&step.path)).or_insert(path);
+        }
+        Ok(reasons)
+    }
+
+    /// What the cache checks and a retry does not: the network and the caller's environment.
+    fn check_host(&self, task: &Task, trace: &Trace) -> Vec<PlanReason> {
+        let allows_network = task.cache.as_ref().is_some_and(|cache| cache.allows_network());
+        let address = trace.connections.first().filter(|_| !allows_network);
+        let network = address.map(|address| format!("the step connected to {address}"));
+        let variables = self.tree.map(|tree| tree.changed_variables(task, &trace.key));
+        let variables = variables.into_iter().flatten().map(|part| format!("{part} changed"));
+        network.into_iter().chain(variables).map(PlanReason::NotCacheable).collect()
+    }
+}
+
+fn file_changed(change: &Change) -> PlanReason {
+    let path = change.path().to_string();
+    let change = match change {
+        Change::Modified(_) => FileChange::Modified,
+        Change::Added(_) => FileChange::Added,
+        Change::Removed(_) => FileChange::Removed,
     };
-    let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
-    let external = ExternalChanges { changed_files: &changed_inputs, reads_list, ..definitions };
-    Ok(GraphChanges::between(recorded, graph, &external))
+    PlanReason::FileChanged { path, change }
+}
+
+/// Only the cache knows the age of a result that a step has not computed itself.
+fn may_have_expired(step: &NodeRecord, task: &Task) -> bool {
+    task.cache.as_ref().and_then(|cache| cache.ttl).is_some_and(|ttl| {
+        matches!(CacheStatus::find(&step.outputs), Some(CacheStatus::Hit { .. }))
+            || period_of(step).start().0.saturating_add_unsigned(ttl.0) <= clock::wall().0
+    })
+}
+
+/// The steps whose files are no longer as the run left them, and cannot be restored.
+fn changed_outputs(
+    written: &WrittenFiles,
+    files: &dyn FileView,
+    is_in_place: bool,
+) -> BTreeMap<Arc<str>, PlanReason> {
+    let mut steps = BTreeMap::new();
+    for (path, write) in written.last_writes(|write| write.has_succeeded) {
+        let is_left_on_disk = !path.is_in_project() || is_in_place && !write.is_restorable();
+        let differs = |now: FileState| write.state.matches(&now, None) == Some(false);
+        if is_left_on_disk
+            && !matches!(write.origin, WriteOrigin::Update)
+            && files.state(path).is_some_and(differs)
+        {
+            let reason = || PlanReason::OutputChanged(path.to_string());
+            steps.entry(write.step.clone()).or_insert_with(reason);
+        }
+    }
+    steps
+}
+
+/// The files in which `current` differs from an earlier snapshot, without those that the run wrote
+/// and the pipeline files, which are compared step by step. Modified files come first.
+fn changed_files(
+    record: &RunRecord,
+    earlier: &[Rc<Tree>],
+    current: &Tree,
+    written: &WrittenFiles,
+    root: Option<&Path>,
+) -> Vec<Difference> {
+    let context = &record.context;
+    let pipelines = context.nested_files.keys().chain([&context.pipeline_file]);
+    let pipelines: BTreeSet<_> = pipelines.map(|file| without_dots(Path::new(file))).collect();
+    // Nothing records the files that an untraced step creates in place without storing them.
+    let appeared_during_run = |path: &Path| {
+        let modified =
+            root.and_then(|root| fs::symlink_metadata(root.join(path)).ok()?.modified().ok());
+        let ended = record.ended_at.and_then(|at| u64::try_from(at.0).ok());
+        let ended = ended.map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
+        context.code_snapshot.is_none()
+            && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
+            && modified.zip(ended).is_some_and(|(modified, ended)| modified <= ended)
+    };
+    let mut changed = BTreeMap::new();
+    for old in earlier {
+        for path in old.entries().iter().chain(current.entries()).map(|entry| &*entry.path) {
+            let states =
+                [&**old, current].map(|it| it.get(path).map_or(FileState::Absent, state_of));
+            if states[0] == states[1] || states.contains(&FileState::Directory) {
+                continue;
+            }
+            let is_written =
+                written.states_at(&TracedPath::new(path)).any(|(_, state)| *state == states[1]);
+            if !is_written && !pipelines.contains(path) && !appeared_during_run(path) {
+                changed.entry(path).or_insert(states);
+            }
+        }
+    }
+    let describe = |state: FileState| match state {
+        FileState::File { hash, .. } => Some(format!("{hash:.12}")),
+        FileState::Link(target) => Some(format!("link to {}", String::from_utf8_lossy(&target))),
+        _ => None,
+    };
+    let mut files: Vec<_> = changed
+        .into_iter()
+        .map(|(path, states)| Difference { name: display_path(path), values: states.map(describe) })
+        .collect();
+    files.sort_by_key(|file| file.values.each_ref().map(Option::is_none));
+    files
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.
@@ -150,34 +394,6 @@ fn item_edit(
         Some(items.map(|item| Digest::of(item.raw_json().as_bytes())).collect())
     };
     Some(ListEdit::between(&hashes(old)?, &hashes(new)?))
-}
-
-/// The tasks that were running at a time, by path.
-pub fn running_at(archive: &Archive, time: WallTime) -> Result<Vec<String>, Error> {
-    Ok(writers(archive, &[(String::new(), time)])?.into_keys().collect())
-}
-
-/// For each task, the files that were last modified while it ran. It is assumed to have written them.
-fn writers<'f>(
-    archive: &Archive,
-    files: &'f [(String, WallTime)],
-) -> Result<BTreeMap<String, BTreeSet<&'f str>>, Error> {
-    let mut writers = BTreeMap::<_, BTreeSet<_>>::new();
-    if files.is_empty() {
-        return Ok(writers);
-    }
-    for_each_step(archive.entries(), |step| {
-        for attempt in &step.attempts {
-            let (start, end) =
-                (attempt.started_at.0, attempt.started_at.0 + attempt.duration.0 as i64);
-            let span = start - FILE_TIME_SLACK_MICROS..=end + FILE_TIME_SLACK_MICROS;
-            for (file, _) in files.iter().filter(|(_, modified)| span.contains(&modified.0)) {
-                writers.entry(wildcard_path(&step.path)).or_default().insert(file.as_str());
-            }
-        }
-        Ok(())
-    })?;
-    Ok(writers)
 }
 
 fn written_values(archive: &Archive) -> OutputNames {

@@ -4,28 +4,26 @@
 //! [`RetryPlanner`] derives what runs again, and [`RunBackend::start`] writes the rest to the log as
 //! `Command::Import`.
 
-pub mod changes;
+pub(crate) mod changes;
 pub mod plan;
+mod step_source;
+mod trace_check;
+pub mod written_files;
 
 use changes::InvalidationScope;
 use dagmar_api::{RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::compare::Difference;
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
 use dagmar_common::step_path::format_step_path;
-use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner};
+use dagmar_coordinator_core::retry::RetryPlanner;
 use dagmar_proto::v1;
-use dagmar_storage::InputFingerprints;
-use plan::Listing;
+use plan::{Listing, ReusePlan};
 
 use crate::archive::Archive;
-use crate::inputs::InputFiles;
-use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots, diff};
-
-const LISTED_FILES_MAX: usize = 10;
+use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots};
 
 pub fn retry(
     backend: &impl RunBackend,
@@ -43,13 +41,10 @@ pub fn retry(
     let next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
     if let Some(tree) = backend.working_tree() {
-        tree.restore(&archive, &next.submission, &next.plan)?;
+        tree.restore(&archive, &next.submission, &next.plan.steps, &next.plan.findings.written)?;
     }
-    let import = ImportedSteps {
-        generation: next.generation,
-        steps: next.plan.encode_steps(),
-        inputs_verified: next.scope == InvalidationScope::DefinitionsAndInputs,
-    };
+    let import =
+        ImportedSteps { generation: next.generation, steps: next.plan.steps.encode_steps() };
     match backend.start(RunLaunch { submission: next.submission, import: Some(import) }, mode) {
         Ok(started) => Ok(StartedRun { plan: Some(summary), ..started }),
         Err(error) if error.code == Code::RunIdTaken => {
@@ -73,9 +68,7 @@ pub fn dry_run(backend: &impl RunBackend, request: RetryRequest) -> Result<v1::R
 struct NextGeneration {
     generation: u32,
     submission: Submission,
-    scope: InvalidationScope,
-    plan: RetryPlan,
-    changed_files: Vec<Difference>,
+    plan: ReusePlan,
 }
 
 impl NextGeneration {
@@ -86,7 +79,6 @@ impl NextGeneration {
     ) -> Result<Self, Error> {
         let RetryRequest { request, run, selection, source, keep_successful, submitter } = request;
         let record = &archive.manifest.record;
-        let is_original = matches!(source, RetrySource::Original);
         let (mut submission, scope) = match source {
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
                 (*current, InvalidationScope::Definitions)
@@ -105,11 +97,6 @@ impl NextGeneration {
         submission.context.submitter = submitter;
         inherit(&mut submission.context, record);
 
-        let changed_files = changed_files(backend, archive, &submission.context)?;
-        if is_original && submission.context.code_snapshot.is_none() && !changed_files.is_empty() {
-            return Err(no_original_code_error(&submission.run, &changed_files));
-        }
-
         let (recorded, mut graph) =
             (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
         if recorded.sections.len() > graph.sections.len() {
@@ -120,9 +107,14 @@ impl NextGeneration {
                 graph = extended;
             }
         }
-        let changes = changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
-        let plan = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
-        if plan.is_empty()
+        let (changes, findings) =
+            changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
+        let steps = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
+        if let Some(outdated) = steps.outdated_step().filter(|_| !keep_successful) {
+            return Err(plan::outdated_error(&submission.run, outdated));
+        }
+        let plan = ReusePlan { steps, findings };
+        if plan.steps.is_empty()
             && recorded == graph
             && changes::changed_parameters(
                 &[&record.initial_parameters, &submission.parameters]
@@ -130,24 +122,18 @@ impl NextGeneration {
             )
             .is_empty()
         {
-            return Err(plan::retry_error(record, RetryError::NothingToRun));
+            return Err(plan::nothing_to_run_error(record, &plan));
         }
-        plan::check_results_exist(backend, &submission.run, &plan)?;
+        plan::check_results_exist(backend, &submission.run, &plan.steps)?;
         if let Some(tree) = backend.working_tree() {
-            tree.check_restore(archive, &submission, &plan)?;
+            tree.check_restore(archive, &submission, &plan.steps, &plan.findings.written)?;
         }
         let generation = record.generation + 1;
-        Ok(NextGeneration { generation, submission, scope, plan, changed_files })
+        Ok(NextGeneration { generation, submission, plan })
     }
 
     fn describe(&self, listing: Listing) -> v1::RunPlan {
-        let listed = self.changed_files.iter().take(LISTED_FILES_MAX).cloned();
-        v1::RunPlan {
-            generation: self.generation,
-            changed_files: listed.map(diff::to_message).collect(),
-            omitted_file_count: self.changed_files.len().saturating_sub(LISTED_FILES_MAX) as u64,
-            ..plan::describe(&self.plan, listing)
-        }
+        v1::RunPlan { generation: self.generation, ..plan::describe(&self.plan, listing) }
     }
 }
 
@@ -166,20 +152,6 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     }
     next.code_identities.splice(..0, last.code_identities.iter().cloned());
     code_snapshots::inherit(next, record);
-}
-
-/// The files that steps of the run read, and that the next generation has in another version.
-fn changed_files(
-    backend: &impl RunBackend,
-    archive: &Archive,
-    next: &RunContext,
-) -> Result<Vec<Difference>, Error> {
-    let last = &archive.manifest.record.context;
-    let recorded = last.code_snapshot.or(last.in_place_snapshot);
-    if next.code_snapshot.is_some() && next.code_snapshot == recorded {
-        return Ok(Vec::new());
-    }
-    InputFiles::of_backend(backend)?.changed_since(archive.run_log()?, next.code_snapshot)
 }
 
 /// Runs failed steps again within the current generation, while the other steps continue.
@@ -226,11 +198,7 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
         }
         access.run_log(run)
     })?;
-    let sources = match backend.working_tree() {
-        Some(tree) => tree.sources_of_live_run(&run_log)?,
-        None => InputFingerprints::default(),
-    };
-    let draft = Archive::draft(&backend.history()?, run_log, sources)?;
+    let draft = Archive::draft(&backend.history()?, run_log)?;
     for entry in draft.entries() {
         if let RunLogEntry::Node(node) = entry?
             && node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running)
@@ -247,17 +215,4 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
 pub fn not_ended_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} has not ended yet"))
         .with_help(format!("dagmar wait {run}"))
-}
-
-fn no_original_code_error(run: &RunId, changed: &[Difference]) -> Error {
-    let message = format!("{run} has no code snapshot, and its files have changed");
-    let error = Error::new(Code::FilesMissing, message);
-    let details = changed
-        .iter()
-        .take(LISTED_FILES_MAX)
-        .map(|difference| format!("changed: {}", difference.name));
-    details
-        .fold(error, Error::with_detail)
-        .with_help(format!("dagmar retry {run}    uses the current files"))
-        .with_help("dagmar run --isolated    starts a new run with a code snapshot")
 }

@@ -2,32 +2,41 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use dagmar_api::no_such_step;
 use dagmar_common::artifact::Artifact;
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::output::OutputId;
 use dagmar_common::record::archive_format::ArchiveDecodeError;
-use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, display};
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::{
-    RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction, TaskPlan,
+    OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction,
+    TaskPlan,
 };
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
 
+use super::changes::Findings;
 use crate::archive::Archive;
 use crate::steps::for_each_step;
-use crate::{RunBackend, blobs};
+use crate::{RunBackend, blobs, diff};
 
 /// How many missing results an error names.
 const LISTED_RESULTS_MAX: usize = 5;
+const LISTED_FILES_MAX: usize = 10;
 /// How many blobs a retry looks for while its client waits. Steps notice the loss of any other.
 const CHECKED_BLOBS_MAX: usize = 1_000;
+
+/// Which results of an ended run a retry or a new run keeps.
+pub(crate) struct ReusePlan {
+    pub steps: RetryPlan,
+    pub findings: Findings,
+}
 
 /// Which tasks a [`v1::RunPlan`] lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,7 +86,10 @@ fn internal_error(error: ArchiveDecodeError) -> Error {
     Error::new(Code::Internal, error.to_string())
 }
 
-pub(crate) fn describe(plan: &RetryPlan, listing: Listing) -> v1::RunPlan {
+pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
+    let ReusePlan { steps: plan, findings } = plan;
+    let kept: Vec<_> = plan.tasks().filter(|task| task.reused > 0).map(|task| task.path).collect();
+    let files = &findings.changed_files;
     let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
     let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
     let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
@@ -86,6 +98,14 @@ pub(crate) fn describe(plan: &RetryPlan, listing: Listing) -> v1::RunPlan {
         reused_count: plan.reused_count(),
         steps,
         omitted_step_count,
+        changed_files: files.iter().take(LISTED_FILES_MAX).cloned().map(diff::to_message).collect(),
+        omitted_file_count: files.len().saturating_sub(LISTED_FILES_MAX) as u64,
+        untraced_task_count: kept.iter().filter(|it| findings.untraced.contains(*it)).count()
+            as u64,
+        unchecked_input: kept
+            .iter()
+            .find_map(|it| findings.unchecked.get(it))
+            .map(ToString::to_string),
         ..Default::default()
     }
 }
@@ -101,7 +121,7 @@ fn planned_step(TaskPlan { path, action, reused, rerun, reasons }: TaskPlan) -> 
         action: action.into(),
         reused_count: reused,
         rerun_count: rerun,
-        reasons,
+        reasons: reasons.iter().map(PlanReason::to_string).collect(),
         ..Default::default()
     }
 }
@@ -185,12 +205,12 @@ fn result_name(StoredResult { key, value, .. }: &StoredResult) -> String {
     }
 }
 
-/// The tasks whose results are lost, by path, each with a sentence that names one.
-pub(crate) fn tasks_with_lost_results(
+/// The steps whose results are lost, by dot path.
+pub(crate) fn steps_with_lost_results(
     archive: &Archive,
     source: &dyn BlobSource,
     find_missing: FindMissing<'_>,
-) -> Result<BTreeMap<String, String>, Error> {
+) -> Result<BTreeMap<Arc<str>, PlanReason>, Error> {
     let mut results = Vec::new();
     for_each_step(archive.entries(), |step| {
         if step.status == NodeStatus::Succeeded {
@@ -198,10 +218,9 @@ pub(crate) fn tasks_with_lost_results(
         }
         Ok(())
     })?;
-    let lost = find_lost(source, &results, usize::MAX, find_missing)?.into_iter().map(|result| {
-        let reason = format!("result {} is missing from the catalog", result_name(result));
-        (wildcard_path(&result.step), reason)
-    });
+    let lost = find_lost(source, &results, usize::MAX, find_missing)?
+        .into_iter()
+        .map(|result| (result.step.clone(), PlanReason::ResultMissing(result_name(result))));
     Ok(lost.collect())
 }
 
@@ -214,11 +233,38 @@ pub fn lost_results(
     let find_missing =
         |blobs: &[Digest]| Ok(blobs.iter().copied().filter(|blob| is_lost(*blob)).collect());
     // The lines only add detail to another error.
-    let lost = tasks_with_lost_results(archive, source, &find_missing).unwrap_or_default();
+    let lost = steps_with_lost_results(archive, source, &find_missing).unwrap_or_default();
     lost.iter()
         .take(LISTED_RESULTS_MAX)
         .map(|(step, reason)| format!("step {}: {reason}", format_step_path(step)))
         .collect()
+}
+
+pub(super) fn outdated_error(run: &RunId, OutdatedStep { path, reasons }: &OutdatedStep) -> Error {
+    let path = format_step_path(path);
+    let message = format!("retrying {run} would rerun {path}, which must not run twice");
+    Error::new(Code::NothingToRetry, message)
+        .with_detail("the step has `idempotent: false`, and has succeeded")
+        .with_detail(format!("its result is out of date: {}", sanitize(&PlanReason::join(reasons))))
+        .with_help(format!("add --step {} to rerun it anyway", shell_quote(&path)))
+        .with_help("add --keep-successful to keep its result")
+}
+
+/// The error for a retry in which no step would run.
+pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Error {
+    let (run, files) = (&record.run_id, &plan.findings.changed_files);
+    let mut error = retry_error(record, RetryError::NothingToRun);
+    if files.is_empty() || plan.findings.untraced.is_empty() {
+        return error;
+    }
+    if record.status == RunStatus::Succeeded {
+        error.message = format!("{run} has succeeded, and none of its steps has changed since");
+    }
+    let listed = files.iter().take(LISTED_FILES_MAX);
+    let listed = listed.map(|file| format!("changed: {}", sanitize(&file.name)));
+    listed
+        .fold(error, Error::with_detail)
+        .with_detail("only steps with `trace: true` or `cache: true` rerun when their files change")
 }
 
 pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {

@@ -35,7 +35,7 @@ impl ClusterBlobs {
         for (key, listing) in transfer
             .checkpoints
             .drain(..)
-            .filter_map(|checkpoint| checkpoint.key.zip(checkpoint.manifest))
+            .filter_map(|checkpoint| checkpoint.key.zip(checkpoint.tree))
         {
             // A record that points to anything but a listing would break every later deletion.
             Tree::load_root(self, listing)?;

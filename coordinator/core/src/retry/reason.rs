@@ -1,0 +1,98 @@
+//! Why a plan runs, keeps or skips a step.
+
+use std::fmt;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PlanReason {
+    /// A part of the step's definition differs, such as `command`.
+    DefinitionChanged(&'static str),
+    /// An entry of the step's `env` differs.
+    VariableChanged(String),
+    ParameterChanged(Arc<str>),
+    ImageChanged(String),
+    /// The source of this Python function or notebook differs.
+    SourceChanged(String),
+    /// An observation in the step's trace no longer holds.
+    FileChanged {
+        path: String,
+        change: FileChange,
+    },
+    /// The cache would not reuse the step's result, for this reason.
+    NotCacheable(String),
+    /// Only the worker that gets the step can tell whether its result is valid.
+    LeftToCache,
+    ResultMissing(String),
+    /// A file that the step left behind has changed, and the catalog cannot restore it.
+    OutputChanged(String),
+    WritersReordered(Arc<str>),
+    NewStep,
+    NewItem,
+    GeneratedSection,
+    DependsOn(String),
+    DependsOnRerun,
+    FollowsAllSteps,
+    Selected,
+    FailedBefore,
+    CancelledBefore,
+    NotReached,
+    SkippedBefore,
+    FailedButNotSelected,
+    /// The step keeps its result in spite of these reasons to run it.
+    NotIdempotent(Vec<PlanReason>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileChange {
+    Modified,
+    Added,
+    Removed,
+}
+
+impl PlanReason {
+    /// Whether the cause lies in another step.
+    pub(super) fn is_inherited(&self) -> bool {
+        matches!(self, Self::DependsOn(_) | Self::DependsOnRerun | Self::FollowsAllSteps)
+    }
+
+    pub fn join(reasons: &[PlanReason]) -> String {
+        reasons.iter().map(PlanReason::to_string).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl fmt::Display for PlanReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::DefinitionChanged(part) => write!(f, "{part} changed"),
+            Self::VariableChanged(name) => write!(f, "variable {name} changed"),
+            Self::ParameterChanged(name) => write!(f, "parameter {name} changed"),
+            Self::ImageChanged(name) => write!(f, "image {name} changed"),
+            Self::SourceChanged(name) => write!(f, "source of {name} changed"),
+            Self::FileChanged { path, change } => match change {
+                FileChange::Modified => write!(f, "{path} changed"),
+                FileChange::Added => write!(f, "{path} was added"),
+                FileChange::Removed => write!(f, "{path} was removed"),
+            },
+            Self::NotCacheable(reason) => f.write_str(reason),
+            Self::LeftToCache => f.write_str("unless there is a cache hit"),
+            Self::ResultMissing(name) => write!(f, "result {name} is missing from the catalog"),
+            Self::OutputChanged(path) => write!(f, "output {path} changed, and is not stored"),
+            Self::WritersReordered(value) => {
+                write!(f, "order of the steps that write {value} changed")
+            }
+            Self::NewStep => f.write_str("new step"),
+            Self::NewItem => f.write_str("new item"),
+            Self::GeneratedSection => f.write_str("section is generated at run time"),
+            Self::DependsOn(step) => write!(f, "depends on {step}"),
+            Self::DependsOnRerun => f.write_str("depends on a step that runs again"),
+            Self::FollowsAllSteps => f.write_str("follows all other steps"),
+            Self::Selected => f.write_str("selected"),
+            Self::FailedBefore => f.write_str("failed before"),
+            Self::CancelledBefore => f.write_str("cancelled before"),
+            Self::NotReached => f.write_str("not reached in the earlier run"),
+            Self::SkippedBefore => f.write_str("as in the earlier run"),
+            Self::FailedButNotSelected => f.write_str("failed, but not selected"),
+            Self::NotIdempotent(ignored) => write!(f, "not idempotent ({})", Self::join(ignored)),
+        }
+    }
+}

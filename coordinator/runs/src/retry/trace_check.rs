@@ -1,0 +1,269 @@
+//! Compares the traces of an ended run with the files that its steps would see now.
+//!
+//! A run changes the files that its own steps have read. Such differences do not count: earlier
+//! steps provide their files again, and a step is not to blame for what later ones did.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry::{Occupied, Vacant};
+use std::path::Path;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::time::WallTime;
+use dagmar_storage::BlobSource;
+use dagmar_storage::trace::{
+    Comparison, EntryName, FileState, FileView, Input, Listing, LiveFiles, Observation, Salt,
+    Trace, TracedPath,
+};
+use dagmar_storage::tree::{EntryKind, Tree};
+
+use super::written_files::{WrittenFiles, state_of};
+
+/// The files that the steps of the next run would see.
+pub(super) struct CurrentFiles<'a> {
+    /// The project, if steps run in copies of it.
+    snapshot: Option<&'a Tree>,
+    /// None on a cluster, where only workers see the files outside the project.
+    live: Option<LiveFiles<'a>>,
+    states: RefCell<HashMap<TracedPath, Option<FileState>>>,
+}
+
+impl<'a> CurrentFiles<'a> {
+    pub fn new(snapshot: Option<&'a Tree>, live: Option<LiveFiles<'a>>) -> Self {
+        CurrentFiles { snapshot, live, states: RefCell::default() }
+    }
+
+    fn snapshot_for(&self, path: &TracedPath) -> Option<&'a Tree> {
+        self.snapshot.filter(|_| path.is_in_project())
+    }
+}
+
+impl FileView for CurrentFiles<'_> {
+    fn state(&self, path: &TracedPath) -> Option<FileState> {
+        if let Some(snapshot) = self.snapshot_for(path) {
+            return Some(state_in(snapshot, path.as_path()));
+        }
+        let (live, mut states) = (self.live?, self.states.borrow_mut());
+        states.entry(path.clone()).or_insert_with(|| live.state(path)).clone()
+    }
+
+    fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
+        match self.snapshot_for(path) {
+            Some(snapshot) => Some(list_in(snapshot, path.as_path())),
+            None => self.live?.list(path),
+        }
+    }
+}
+
+fn state_in(snapshot: &Tree, path: &Path) -> FileState {
+    match snapshot.below(path).first() {
+        Some(entry) if *entry.path == *path => state_of(entry),
+        None if path != Path::new("") => FileState::Absent,
+        _ => FileState::Directory,
+    }
+}
+
+fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
+    let names = snapshot.below(directory).iter().filter_map(|entry| {
+        let mut names = entry.path.strip_prefix(directory).ok()?.iter();
+        let name = names.next()?;
+        Some(EntryName::new(name, names.next().is_some() || entry.kind == EntryKind::EmptyDir))
+    });
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+/// A view in which every path has one state.
+struct Everywhere<'a>(&'a FileState);
+
+impl FileView for Everywhere<'_> {
+    fn state(&self, _: &TracedPath) -> Option<FileState> {
+        Some(self.0.clone())
+    }
+
+    fn list(&self, _: &TracedPath) -> Option<Vec<EntryName>> {
+        None
+    }
+}
+
+/// The attempt that made a trace.
+#[derive(Clone, Copy)]
+pub(super) struct TracedAttempt<'a> {
+    pub step: &'a str,
+    pub started_at: WallTime,
+    /// The project as it was then, if that is known.
+    pub snapshot: Option<&'a Tree>,
+}
+
+pub(super) struct TraceCheck<'a> {
+    blobs: &'a dyn BlobSource,
+    files: &'a CurrentFiles<'a>,
+    written: &'a WrittenFiles,
+    salt: Option<Salt>,
+    shared: HashMap<Digest, Comparison>,
+}
+
+impl<'a> TraceCheck<'a> {
+    pub fn new(
+        blobs: &'a dyn BlobSource,
+        files: &'a CurrentFiles<'a>,
+        written: &'a WrittenFiles,
+        salt: Option<Salt>,
+    ) -> Self {
+        TraceCheck { blobs, files, written, salt, shared: HashMap::new() }
+    }
+
+    pub fn compare(
+        &mut self,
+        trace: &Trace,
+        attempt: TracedAttempt<'_>,
+    ) -> Result<Comparison, Error> {
+        let check = InputCheck {
+            files: self.files,
+            written: self.written,
+            salt: self.salt.as_ref().filter(|salt| salt.id() == trace.key.salt),
+            attempt,
+        };
+        // On a disk, the step's own write has replaced what it read.
+        let is_overwritten = |input: &&Input| {
+            self.files.snapshot_for(&input.path).is_none()
+                && !matches!(input.observed, Observation::Listing(_))
+                && trace.writes.binary_search_by(|write| write.path.cmp(&input.path)).is_ok()
+        };
+        let mut comparison =
+            check.compare_all(trace.inputs.iter().filter(|it| !is_overwritten(it)));
+        if let Some(blob) = trace.shared_inputs {
+            let shared = match self.shared.entry(blob) {
+                Occupied(known) => known.into_mut(),
+                Vacant(new) => {
+                    new.insert(check.compare_all(&trace.load_shared_inputs(self.blobs)?.0))
+                }
+            };
+            comparison.merge(shared.clone());
+        }
+        Ok(comparison)
+    }
+}
+
+struct InputCheck<'a> {
+    files: &'a CurrentFiles<'a>,
+    written: &'a WrittenFiles,
+    salt: Option<&'a Salt>,
+    attempt: TracedAttempt<'a>,
+}
+
+impl InputCheck<'_> {
+    fn compare_all<'i>(&self, inputs: impl IntoIterator<Item = &'i Input>) -> Comparison {
+        let mut all = Comparison::default();
+        for input in inputs {
+            let comparison = Comparison::of([input], self.files, self.salt);
+            if comparison.is_unchanged() || self.is_beside_snapshots(&input.path) {
+                continue;
+            }
+            match &input.observed {
+                Observation::Listing(listing) => {
+                    all.merge(self.compare_listing(&input.path, listing))
+                }
+                _ if self.is_provided(input) || self.was_written_later(&input.path) => {}
+                _ => all.merge(comparison),
+            }
+        }
+        all
+    }
+
+    /// Compares only the entries that no step has written.
+    fn compare_listing(&self, path: &TracedPath, listing: &Listing) -> Comparison {
+        let is_from_run = |path: &TracedPath| {
+            self.written.states_at(path).next().is_some() || self.is_beside_snapshots(path)
+        };
+        let mut listing = listing.clone();
+        let names =
+            self.files.list(path).into_iter().flatten().chain(listing.names.iter().cloned());
+        listing.ignored.extend(names.filter(|name| is_from_run(&path.join(name))));
+        listing.ignored.sort_unstable();
+        listing.names.retain(|name| listing.ignored.binary_search(name).is_err());
+        listing.may_be_absent |= is_from_run(path);
+        let input = Input { path: path.clone(), observed: Observation::Listing(listing) };
+        Comparison::of([&input], self.files, self.salt)
+    }
+
+    /// Whether a path is in no version of the project, so that the step got it in another way, for
+    /// example as an artifact or a checkpoint.
+    fn is_beside_snapshots(&self, path: &TracedPath) -> bool {
+        let lacks = |snapshot: &Tree| state_in(snapshot, path.as_path()) == FileState::Absent;
+        self.files.snapshot_for(path).is_some_and(lacks) && self.attempt.snapshot.is_some_and(lacks)
+    }
+
+    /// Whether an earlier step wrote what this one saw in the project.
+    fn is_provided(&self, input: &Input) -> bool {
+        let TracedAttempt { step, started_at, .. } = self.attempt;
+        let mut states = self.written.states_at(&input.path);
+        input.path.is_in_project()
+            && states.any(|(write, state)| {
+                *write.step != *step
+                    && *write.period.start() <= started_at
+                    && Comparison::of([input], &Everywhere(state), self.salt).is_unchanged()
+            })
+    }
+
+    /// Whether a path on a disk is as a step left it that ended after this one started.
+    fn was_written_later(&self, path: &TracedPath) -> bool {
+        let on_disk = self.files.snapshot_for(path).is_none().then(|| self.files.state(path));
+        let Some(current) = on_disk.flatten() else { return false };
+        self.written.states_at(path).any(|(write, state)| {
+            *write.period.end() >= self.attempt.started_at
+                && state.matches(&current, self.salt) == Some(true)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::data::{FileContent, FileLocation};
+    use dagmar_storage::NoBlobs;
+    use dagmar_storage::tree::Entry;
+
+    use super::*;
+
+    fn snapshot(files: &[(&str, &str)]) -> Tree {
+        let entries = files.iter().map(|(path, text)| {
+            let (hash, location) = (Digest::of(text.as_bytes()), FileLocation::Blob);
+            Entry::file(*path, FileContent { hash, size: 1, is_executable: false, location })
+        });
+        Tree::new(entries.collect()).unwrap()
+    }
+
+    #[test]
+    fn on_a_cluster_only_the_files_of_the_project_are_compared() {
+        let old = snapshot(&[("data/a", "1"), ("data/sub/b", "2"), ("run.sh", "3")]);
+        let seen = snapshot(&[("data/a", "1"), ("data/artifact", "4"), ("data/sub/b", "2")]);
+        let read = |path: &str| Observation::State(state_in(&seen, Path::new(path)));
+        let listing = Listing { names: list_in(&seen, Path::new("data")), ..Listing::default() };
+        let inputs = [
+            ("/", Observation::State(FileState::Absent)),
+            ("data", Observation::Listing(listing)),
+            ("data/a", read("data/a")),
+            ("data/artifact", read("data/artifact")),
+            ("local.cfg", read("local.cfg")),
+        ];
+        let inputs = inputs.map(|(path, observed)| Input { path: TracedPath::new(path), observed });
+        let trace = Trace { inputs: inputs.into(), ..Trace::default() };
+        let compare = |new: &Tree| {
+            let (files, written) = (CurrentFiles::new(Some(new), None), WrittenFiles::default());
+            let attempt =
+                TracedAttempt { step: "a", started_at: WallTime(1), snapshot: Some(&old) };
+            let comparison =
+                TraceCheck::new(&NoBlobs, &files, &written, None).compare(&trace, attempt).unwrap();
+            assert_eq!(comparison.unknown, Some(TracedPath::new("/")));
+            comparison.changes.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(compare(&snapshot(&[("data/a", "1"), ("data/sub/c", "5")])), [""; 0]);
+        assert_eq!(
+            compare(&snapshot(&[("data/a", "9"), ("data/new", "5"), ("local.cfg", "6")])),
+            ["data/new was added", "data/sub was removed", "data/a changed", "local.cfg was added"]
+        );
+    }
+}

@@ -1,0 +1,224 @@
+//! The files that the steps of a run wrote, as far as its record says: what they `put`, and the
+//! writes in their traces.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::graph::Task;
+use dagmar_common::record::artifacts::{artifacts_in, is_unavailable};
+use dagmar_common::record::{NodeRecord, NodeStatus};
+use dagmar_common::time::WallTime;
+use dagmar_storage::BlobSource;
+use dagmar_storage::trace::{Doubt, FileState, Trace, TracedPath};
+use dagmar_storage::tree::{self, Entry, EntryKind};
+
+use crate::archive::Archive;
+use crate::steps::{TaskIndex, for_each_step};
+
+#[derive(Debug, Default)]
+pub struct WrittenFiles {
+    /// The writes of each path, oldest first.
+    by_path: BTreeMap<TracedPath, Vec<FileWrite>>,
+}
+
+/// What one step left at a path.
+#[derive(Debug)]
+pub struct FileWrite {
+    pub step: Arc<str>,
+    pub has_succeeded: bool,
+    pub state: FileState,
+    pub origin: WriteOrigin,
+    pub(super) period: RangeInclusive<WallTime>,
+}
+
+#[derive(Debug)]
+pub enum WriteOrigin {
+    /// The entry is relative to `directory`, the working directory of the step.
+    Put {
+        directory: Arc<Path>,
+        entry: Entry,
+    },
+    Traced {
+        mode: u16,
+        stored: Option<Entry>,
+    },
+    /// A traced step changed a file that existed before it, as when it appends to a log.
+    Update,
+}
+
+impl WrittenFiles {
+    /// Skips the listings and traces that are unavailable, as after an import without files.
+    pub fn of(archive: &Archive, blobs: &dyn BlobSource) -> Result<WrittenFiles, Error> {
+        let graph = archive.run_log()?.decode_graph()?;
+        let (tasks, mut files) = (TaskIndex::new(&graph), WrittenFiles::default());
+        for_each_step(archive.entries(), |step| {
+            // The outputs of a composite repeat those of its steps.
+            if step.frame_count == 0 && !step.outputs.is_empty() {
+                files.add_traced(&step, blobs)?;
+                files.add_artifacts(&step, tasks.get(&step.path), blobs)?;
+            }
+            Ok(())
+        })?;
+        for writes in files.by_path.values_mut() {
+            writes.sort_by_key(|write| *write.period.end());
+        }
+        Ok(files)
+    }
+
+    fn add_traced(&mut self, step: &NodeRecord, blobs: &dyn BlobSource) -> Result<(), Error> {
+        let Some(trace) = load_trace(step, blobs)? else { return Ok(()) };
+        let stored = if_available(trace.load_written_files(blobs))?.unwrap_or_default();
+        for write in trace.writes {
+            let origin = if trace.doubts.contains(&Doubt::ModifiedInput(write.path.clone())) {
+                WriteOrigin::Update
+            } else {
+                let stored = stored.get(write.path.as_path()).cloned();
+                WriteOrigin::Traced { mode: write.mode, stored }
+            };
+            self.add(step, write.path, write.state, origin);
+        }
+        Ok(())
+    }
+
+    fn add_artifacts(
+        &mut self,
+        step: &NodeRecord,
+        task: Option<&Task>,
+        blobs: &dyn BlobSource,
+    ) -> Result<(), Error> {
+        let artifacts = artifacts_in(&step.outputs);
+        if artifacts.is_empty() {
+            return Ok(());
+        }
+        let directory: Arc<Path> = task.map(working_directory).unwrap_or_default().into();
+        let tree = if_available(tree::overlay(blobs, &artifacts, Path::new("")))?;
+        for entry in tree.unwrap_or_default().into_entries() {
+            let (path, state) = (TracedPath::new(directory.join(&entry.path)), state_of(&entry));
+            self.add(step, path, state, WriteOrigin::Put { directory: directory.clone(), entry });
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, step: &NodeRecord, path: TracedPath, state: FileState, origin: WriteOrigin) {
+        self.by_path.entry(path).or_default().push(FileWrite {
+            step: step.path.clone(),
+            has_succeeded: step.status == NodeStatus::Succeeded,
+            state,
+            origin,
+            period: period_of(step),
+        });
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &FileWrite> {
+        self.by_path.values().flatten()
+    }
+
+    /// The states in which steps left a path. A write below it makes it a directory.
+    pub(super) fn states_at<'a>(
+        &'a self,
+        path: &'a TracedPath,
+    ) -> impl Iterator<Item = (&'a FileWrite, &'a FileState)> {
+        let following = self.by_path.range(path..);
+        let inside = following.take_while(|(other, _)| other.as_path().starts_with(path.as_path()));
+        inside.flat_map(move |(other, writes)| {
+            let is_exact = other == path;
+            writes
+                .iter()
+                .map(move |it| (it, if is_exact { &it.state } else { &FileState::Directory }))
+        })
+    }
+
+    /// For each path, the last of the selected writes.
+    pub fn last_writes(
+        &self,
+        is_selected: impl Fn(&FileWrite) -> bool,
+    ) -> Vec<(&TracedPath, &FileWrite)> {
+        let mut last: Vec<(&TracedPath, &FileWrite)> = Vec::new();
+        for (path, writes) in &self.by_path {
+            let Some(write) = writes.iter().rfind(|write| is_selected(write)) else { continue };
+            // A file may have replaced a directory, or the other way round.
+            if let Some((above, other)) = last.last()
+                && path.as_path().starts_with(above.as_path())
+                && other.state != FileState::Directory
+                && write.state != FileState::Absent
+            {
+                if other.period.end() > write.period.end() {
+                    continue;
+                }
+                last.pop();
+            }
+            last.push((path, write));
+        }
+        last
+    }
+}
+
+impl FileWrite {
+    /// Whether the record has enough to repeat the write.
+    pub fn is_restorable(&self) -> bool {
+        let has_content = |entry: &Entry| entry.content().is_none_or(|it| it.is_available());
+        match (&self.origin, &self.state) {
+            (WriteOrigin::Put { entry, .. }, _) => has_content(entry),
+            (WriteOrigin::Traced { stored, .. }, FileState::File { .. }) => {
+                stored.as_ref().is_some_and(has_content)
+            }
+            (WriteOrigin::Traced { .. }, state) => {
+                matches!(state, FileState::Absent | FileState::Directory | FileState::Link(_))
+            }
+            (WriteOrigin::Update, _) => false,
+        }
+    }
+}
+
+/// When the last attempt of a step ran. A result from another run precedes all attempts.
+pub(super) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
+    step.attempts.last().map_or(WallTime(0)..=WallTime(0), |last| {
+        last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
+    })
+}
+
+/// The working directory of a task, relative to the project unless it is absolute.
+pub(super) fn working_directory(task: &Task) -> PathBuf {
+    without_dots(Path::new(task.environment.working_dir.as_deref().unwrap_or_default()))
+}
+
+pub(super) fn without_dots(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir if plain.file_name().is_some() => _ = plain.pop(),
+            other => plain.push(other),
+        }
+    }
+    plain
+}
+
+pub(super) fn state_of(entry: &Entry) -> FileState {
+    match &entry.kind {
+        EntryKind::File(file) => {
+            FileState::File { hash: file.hash, size: file.size, is_executable: file.is_executable }
+        }
+        EntryKind::Link(target) => FileState::Link(target.as_os_str().as_bytes().to_vec()),
+        EntryKind::EmptyDir => FileState::Directory,
+    }
+}
+
+/// None if the step was not traced, or its trace is unavailable.
+pub(super) fn load_trace(
+    step: &NodeRecord,
+    blobs: &dyn BlobSource,
+) -> Result<Option<Trace>, Error> {
+    Trace::named_in(&step.outputs).map_or(Ok(None), |blob| if_available(Trace::load(blobs, blob)))
+}
+
+pub(super) fn if_available<T>(loaded: Result<T, Error>) -> Result<Option<T>, Error> {
+    match loaded {
+        Err(error) if is_unavailable(&error) => Ok(None),
+        loaded => loaded.map(Some),
+    }
+}

@@ -1,0 +1,232 @@
+//! Brings back the files of the steps that a retry or `--use-cached` keeps, before other steps run
+//! in the working tree.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::step_path::format_step_path;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::retry::RetryPlan;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::written_files::{FileWrite, WriteOrigin, WrittenFiles};
+use dagmar_runs::steps::for_each_step;
+use dagmar_storage::BlobStore;
+use dagmar_storage::trace::{
+    Conflict, FileHashes, FileState, FileView, LiveFiles, Restoration, TracedPath, Write,
+};
+use dagmar_storage::tree::{Entry, Existing, StoredContents, Tree, Unpacker};
+
+use crate::Project;
+use crate::artifacts::{edited_error, modified_at};
+
+/// More files are restored under the lock of their whole directories.
+const LOCKED_FILES_MAX: usize = 1_000;
+/// How far the modification times of files can lag behind the clock, in microseconds.
+const FILE_TIME_SLACK_MICROS: i64 = 10_000;
+/// How many of the latest runs are searched for the output that is in the way.
+const SEARCHED_RUNS_MAX: usize = 100;
+
+/// The changes that make the working tree look as the kept steps left it.
+#[derive(Default)]
+pub(crate) struct KeptFiles {
+    traced: Restoration,
+    /// By the working directory of their steps.
+    artifacts: BTreeMap<PathBuf, Vec<Entry>>,
+}
+
+impl KeptFiles {
+    /// Fails if a file cannot be restored, or not without losing its current content.
+    pub fn plan(
+        project: &Project,
+        hashes: &FileHashes,
+        archive: &Archive,
+        written: &WrittenFiles,
+        plan: &RetryPlan,
+    ) -> Result<KeptFiles, Error> {
+        let run = &archive.manifest.record.run_id;
+        let writes =
+            written.last_writes(|write| write.has_succeeded && !plan.discards(&write.step));
+        if writes.is_empty() {
+            return Ok(KeptFiles::default());
+        }
+        let store = BlobStore::open(&project.catalog())?;
+        let live = LiveFiles { project: project.root(), hashes };
+        let (mut kept, mut traced, mut stored) = (KeptFiles::default(), Vec::new(), Vec::new());
+        let mut overwriting = Overwriting {
+            project,
+            archive,
+            plan,
+            store: &store,
+            contents: StoredContents::new(&store),
+            outputs: written.all().filter_map(|write| write.state.hash()).collect(),
+            unsearched: None,
+            writers: HashMap::new(),
+        };
+        for (path, write) in writes {
+            let is_restored = match write.origin {
+                WriteOrigin::Put { .. } => true,
+                WriteOrigin::Traced { .. } => path.is_in_project(),
+                WriteOrigin::Update => false,
+            };
+            if !is_restored {
+                continue;
+            }
+            let current = live.state(path).unwrap_or(FileState::Unreadable);
+            if write.state.matches(&current, None) != Some(false)
+                || !overwriting.should_restore(path, write, &current)?
+            {
+                continue;
+            }
+            match &write.origin {
+                WriteOrigin::Put { directory, entry } => {
+                    let entries = kept.artifacts.entry(project.root().join(directory));
+                    entries.or_default().push(entry.clone());
+                }
+                WriteOrigin::Traced { mode, stored: entry } => {
+                    traced.push(Write {
+                        path: path.clone(),
+                        state: write.state.clone(),
+                        mode: *mode,
+                    });
+                    stored.extend(entry.clone());
+                }
+                WriteOrigin::Update => {}
+            }
+        }
+        let restoration =
+            Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
+        kept.traced = restoration.map_err(|conflict| match &conflict {
+            Conflict::WouldLose(path) => edited_error(&path.to_string(), run),
+            _ => Error::new(Code::Usage, format!("cannot restore the files of {run}: {conflict}")),
+        })?;
+        Ok(kept)
+    }
+
+    /// The paths to lock, each with the directory to which it is relative.
+    pub fn locked_paths<'a>(&'a self, root: &'a Path) -> Vec<(&'a Path, String)> {
+        let traced = self.traced.paths().map(|path| (root, path.as_path()));
+        let artifacts = self.artifacts.iter().flat_map(|(directory, entries)| {
+            entries.iter().map(move |entry| (&**directory, &*entry.path))
+        });
+        let mut paths: Vec<(&Path, &Path)> = traced.chain(artifacts).collect();
+        if paths.len() > LOCKED_FILES_MAX {
+            for (_, path) in &mut paths {
+                *path = path.iter().next().map_or(*path, Path::new);
+            }
+            paths.dedup();
+        }
+        paths.into_iter().map(|(base, path)| (base, path.to_string_lossy().into_owned())).collect()
+    }
+
+    pub fn restore(self, project: &Project) -> Result<(), Error> {
+        let store = BlobStore::open(&project.catalog())?;
+        self.traced.apply(&store, project.root())?;
+        let unpacker = Unpacker::new(&store, Existing::ReplaceFiles);
+        let mut artifacts = self.artifacts.into_iter();
+        artifacts
+            .try_for_each(|(directory, entries)| unpacker.unpack(&Tree::new(entries)?, &directory))
+    }
+}
+
+/// Decides what happens to a path that is not as a kept step left it.
+struct Overwriting<'a> {
+    project: &'a Project,
+    archive: &'a Archive,
+    plan: &'a RetryPlan,
+    store: &'a BlobStore,
+    contents: StoredContents<'a>,
+    /// The contents that steps wrote, in this run and in those that were searched.
+    outputs: HashSet<Digest>,
+    /// The other runs, oldest first.
+    unsearched: Option<Vec<RunId>>,
+    writers: HashMap<WallTime, Writer>,
+}
+
+/// The steps of the run that were running when a file was last modified.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Writer {
+    None,
+    Kept,
+    Discarded,
+}
+
+impl Overwriting<'_> {
+    fn should_restore(
+        &mut self,
+        path: &TracedPath,
+        write: &FileWrite,
+        current: &FileState,
+    ) -> Result<bool, Error> {
+        // A missing file that cannot be restored is noticed by the steps that need it.
+        let metadata = fs::symlink_metadata(self.project.root().join(path.as_path()));
+        let Some(metadata) = metadata.ok().filter(|_| *current != FileState::Directory) else {
+            return Ok(write.is_restorable());
+        };
+        let run = &self.archive.manifest.record.run_id;
+        if write.is_restorable() && self.is_stored_output(current)? {
+            return Ok(true);
+        }
+        match self.writer_at(modified_at(&metadata))? {
+            // A later step has changed the file without storing it.
+            Writer::Kept => Ok(false),
+            _ if !write.is_restorable() => Err(overwritten_error(path, &write.step, run)),
+            Writer::Discarded => Ok(true),
+            Writer::None => Err(edited_error(&path.to_string(), run)),
+        }
+    }
+
+    /// A copy in a code snapshot is not enough: each run takes one, with the user's edits in it.
+    fn is_stored_output(&mut self, state: &FileState) -> Result<bool, Error> {
+        let Some(hash) = state.hash().filter(|hash| self.contents.holds(*hash)) else {
+            return Ok(false);
+        };
+        let history = self.project.history();
+        if self.unsearched.is_none() {
+            let runs = history.list()?.runs.into_iter().rev().take(SEARCHED_RUNS_MAX).rev();
+            self.unsearched = Some(runs.map(|run| run.run_id).collect());
+        }
+        while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
+            let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else { return Ok(false) };
+            // A damaged run must not prevent the retry of another.
+            for archive in Archive::all_generations(&history, &run).unwrap_or_default() {
+                let written = WrittenFiles::of(&archive, self.store).unwrap_or_default();
+                self.outputs.extend(written.all().filter_map(|write| write.state.hash()));
+            }
+        }
+        Ok(true)
+    }
+
+    fn writer_at(&mut self, time: WallTime) -> Result<Writer, Error> {
+        if let Some(known) = self.writers.get(&time) {
+            return Ok(*known);
+        }
+        let mut writer = Writer::None;
+        for_each_step(self.archive.entries(), |step| {
+            let was_running = step.attempts.iter().any(|attempt| {
+                let start = attempt.started_at.0.saturating_sub(FILE_TIME_SLACK_MICROS);
+                let end = attempt.started_at.0.saturating_add_unsigned(attempt.duration.0);
+                (start..=end).contains(&time.0)
+            });
+            if was_running {
+                let is_discarded = self.plan.discards(&step.path);
+                writer = writer.max(if is_discarded { Writer::Discarded } else { Writer::Kept });
+            }
+            Ok(())
+        })?;
+        self.writers.insert(time, writer);
+        Ok(writer)
+    }
+}
+
+fn overwritten_error(path: &TracedPath, step: &str, run: &RunId) -> Error {
+    let (path, step) = (sanitize(&path.to_string()), format_step_path(step));
+    Error::new(
+        Code::FilesMissing,
+        format!("{path} has been overwritten since {run}/{step} wrote it"),
+    )
+    .with_detail("the catalog has only the hash of the file, so it cannot be restored")
+    .with_help(format!("dagmar retry {run} --step {}    writes it again", shell_quote(&step)))
+}
