@@ -24,7 +24,7 @@ use crate::artifacts::{edited_error, modified_at};
 
 /// More files are restored under the lock of their whole directories.
 const LOCKED_FILES_MAX: usize = 1_000;
-/// How far the modification times of files can lag behind the clock, in microseconds.
+/// How far the modification times of files can differ from the clock, in microseconds.
 const FILE_TIME_SLACK_MICROS: i64 = 10_000;
 /// How many of the latest runs are searched for the output that is in the way.
 const SEARCHED_RUNS_MAX: usize = 100;
@@ -208,7 +208,7 @@ impl Overwriting<'_> {
             let was_running = step.attempts.iter().any(|attempt| {
                 let start = attempt.started_at.0.saturating_sub(FILE_TIME_SLACK_MICROS);
                 let end = attempt.started_at.0.saturating_add_unsigned(attempt.duration.0);
-                (start..=end).contains(&time.0)
+                (start..=end.saturating_add(FILE_TIME_SLACK_MICROS)).contains(&time.0)
             });
             if was_running {
                 let is_discarded = self.plan.discards(&step.path);

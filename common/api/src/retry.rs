@@ -11,8 +11,9 @@ pub struct RetryRequest {
     pub run: RunId,
     pub selection: RetrySelection,
     pub source: RetrySource,
-    /// Successful steps keep their results even if their inputs have changed. This is implied if
-    /// `selection` names steps.
+    /// Successful steps keep their results even if their inputs have changed. That much is implied
+    /// if `selection` names steps. Outdated steps with `idempotent: false` keep theirs too, instead
+    /// of causing an error.
     pub keep_successful: bool,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,

@@ -160,11 +160,3 @@ def test_step_can_choose_its_interpreter(project: Project) -> None:
     """)
     assert project.logs("file") == "environment\n"
     assert project.logs("step") == "custom\n"
-
-    def plan() -> list[str]:
-        return project.dagmar("run", "--dry-run", "--use-cached", "r").stdout.splitlines()
-
-    project.write("env/pyvenv.cfg")
-    assert plan() == ["file  keeps its result", "step  keeps its result"]
-    project.write("env/lib/python3/site-packages/module.py", "V = 1")
-    assert plan() == ["file  runs: package module of env changed", "step  keeps its result"]

@@ -89,8 +89,7 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
 
 #[test]
 fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
-    let steps =
-        "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
+    let steps = "trace: true\nsteps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
     let (project, cluster) = (TestProject::with(steps), Cluster::in_project(TestProject::new()));
     project.write("a.txt", "old");
     project.write("b.txt", "same");
@@ -100,7 +99,7 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
     let plan =
         project.dagmar(&["run", "--dry-run", "--use-cached", "r", "--on", &cluster.address]).out;
-    for verdict in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
+    for verdict in ["a  runs: a.txt changed", "b  keeps its result", "c  keeps its result"] {
         assert!(plan.contains(verdict), "{plan}");
     }
 }
@@ -141,7 +140,7 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
     project.write("w.sh", fixed);
     assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
     let plan = project.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
-    assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
+    assert!(plan.out.contains("changed: w.sh"), "{plan:?}");
     let rerun = project.dagmar(&["reproduce", "r"]);
     assert_eq!(rerun.code, Some(0), "{rerun:?}");
     for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {

@@ -1,11 +1,12 @@
 //! Results of an earlier run for a changed pipeline: `--use-cached`, `--dry-run` and `retry`.
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::support::project::{CommandOutput, TestProject};
 
 const STEPS: &str = "
 steps:
   load:
+    trace: true
     command: 'sort raw.txt > sorted.txt; echo lines=$(wc -l < sorted.txt) >> $DAGMAR_OUTPUT'
     catalog: {put: [sorted.txt]}
   each:
@@ -21,9 +22,9 @@ parameters: {cities: [Oslo, Bergen]}
 fn plan(project: &TestProject, flags: &[&str]) -> String {
     let output = project.dagmar(&[&["run", "--dry-run", "--use-cached", "r1"][..], flags].concat());
     assert_eq!(output.code, Some(0), "{}", output.err);
-    let lines = output.out.lines().map(|line| {
-        let (step, verdict) = line.split_once("  ").expect("a step and its verdict");
-        format!("{step}: {}", verdict.trim())
+    let lines = output.out.lines().filter_map(|line| {
+        let (step, verdict) = line.split_once("  ")?;
+        Some(format!("{step}: {}", verdict.trim()))
     });
     lines.collect::<Vec<_>>().join("; ")
 }
@@ -68,7 +69,7 @@ fn only_changed_steps_run_again() {
     project.write("raw.txt", "c\n");
     let output = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
     assert!(
-        output.starts_with("load: runs: parameter cities changed, file raw.txt changed; "),
+        output.starts_with("load: runs: parameter cities changed, raw.txt changed; "),
         "{output}"
     );
     assert!(output.contains("tell: runs: command changed, parameter cities"), "{output}");
@@ -79,7 +80,7 @@ fn a_file_that_was_edited_during_the_run_counts_as_changed() {
     let project = TestProject::with(
         "
 steps:
-  one: {command: 'cat script > out; touch began; until [ -e go ]; do sleep 0.01; done'}
+  one: {trace: true, command: 'cat script > out; touch began; until [ -e go ]; do sleep 0.01; done'}
 ",
     );
     project.write("script", "as it was");
@@ -87,20 +88,17 @@ steps:
     crate::support::project::wait_until("the step has read the script", || {
         project.path("began").exists().then_some(())
     });
-    crate::support::project::wait_until("the files are noted", || {
-        project.path(".dagmar/live/r1/sources").exists().then_some(())
-    });
     project.write("script", "as it is now");
     project.write("go", "");
     assert_eq!(run.wait().code, Some(0));
     let output = plan(&project, &[]);
-    assert!(output.contains("file script (modified during that run)"), "{output}");
+    assert!(output.contains("script changed"), "{output}");
 }
 
 /// Each step reads something that is not a separate word of its command.
 const READERS: &str = "
+trace: true
 parameters: {files: [a.csv], n: 1}
-secrets: {type: dotenv}
 steps:
   map:
     type: map
@@ -114,9 +112,6 @@ steps:
   python: {command: python3 main.py}
   variable: {env: {F: a.csv}, command: 'cat $F'}
   absolute: {command: 'cat $PWD/a.csv'}
-  make: {command: 'make -s'}
-  secret: {command: 'echo ${#TOKEN}', secrets: [TOKEN]}
-  inherited: {command: 'echo $STAGE'}
   nothing: {command: 'echo $n'}
 ";
 
@@ -125,106 +120,22 @@ fn every_input_of_a_step_invalidates_its_result() {
     let project = TestProject::with(READERS);
     project.write("main.sh", "#!/bin/sh\n. ./lib.sh\n");
     project.write("main.py", "print(open('a' + '.csv').read())");
-    project.write("Makefile", "x:\n\t@cat a.csv\n");
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "1");
-    project.write(".env", "TOKEN=aaaa");
-    let dagmar = |arguments: &[&str], stage: &str| {
-        let mut command = project.command(arguments);
-        command.env("STAGE", stage);
-        RunningCommand::start(command).wait()
-    };
-    let run = dagmar(&["run", "--run-id", "r1"], "test");
+    let run = project.dagmar(&["run", "--run-id", "r1"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let plan = |stage: &str| {
-        let stdout = dagmar(&["run", "--dry-run", "--use-cached", "r1"], stage).out;
-        let rerun_steps = stdout.lines().filter(|line| !line.ends_with("keeps its result"));
-        rerun_steps
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect::<Vec<_>>()
+    let rerun_steps = || {
+        let plan = plan(&project, &[]);
+        let steps = plan.split("; ").filter(|step| !step.ends_with("keeps its result"));
+        steps.map(str::to_owned).collect::<Vec<_>>()
     };
-    assert_eq!(plan("test"), Vec::<String>::new());
-    assert_eq!(plan("prod"), ["inherited runs: variable STAGE changed"]);
-    project.write(".env", "TOKEN=bbbb");
-    assert_eq!(plan("test"), ["secret runs: secret TOKEN changed"]);
-    project.write(".env", "TOKEN=aaaa");
+    assert_eq!(rerun_steps(), [""; 0]);
     project.write("lib.sh", "echo 2");
-    assert_eq!(
-        plan("test"),
-        ["script runs: file lib.sh changed", "make runs: file lib.sh changed"]
-    );
+    assert_eq!(rerun_steps(), ["script: runs: lib.sh changed"]);
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "2");
-    let readers =
-        ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute", "make"];
-    assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv changed")));
-}
-
-/// File names that need quoting or escaping in a shell, and files above the step's directory.
-const UNUSUAL_PATHS: &str = r#"
-parameters: {name: my file.txt}
-steps:
-  quoted: {command: "echo x=$(cat 'my file.txt') >> $DAGMAR_OUTPUT"}
-  escaped: {command: 'cat my\ file.txt'}
-  parameter: {command: 'cat "$name"'}
-  words: {command: [cat, my file.txt]}
-  variable: {env: {F: my file.txt}, command: 'cat "$F"'}
-  bracket: {command: "cat 'a(1).txt'"}
-  above: {working_dir: sub, command: 'cat ../a\(1\).txt'}
-  outside: {command: 'cat OUTSIDE'}
-  last: {needs: [quoted], command: 'echo x is $x; exit 1'}
-"#;
-
-#[test]
-fn a_changed_file_is_detected_under_any_name_and_path() {
-    let other = TestProject::new();
-    let outside = other.sibling_path("out.txt");
-    let steps = UNUSUAL_PATHS.replace("OUTSIDE", &outside);
-    let project = TestProject::with(&steps);
-    std::fs::create_dir(project.path("sub")).expect("it is new");
-    let files = [(&project, "my file.txt"), (&project, "a(1).txt"), (&other, "out.txt")];
-    files.iter().for_each(|(project, name)| project.write(name, "old"));
-    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
-    let same = "quoted: keeps its result; escaped: keeps its result;";
-    assert!(plan(&project, &[]).starts_with(same), "{}", plan(&project, &[]));
-    files.iter().for_each(|(project, name)| project.write(name, "new"));
-    let output = plan(&project, &[]);
-    let readers = ["quoted", "escaped", "parameter", "words", "variable"];
-    let mut expected =
-        readers.map(|step| format!("{step}: runs: file my file.txt changed")).to_vec();
-    expected
-        .extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt changed")));
-    expected.push(format!("outside: runs: file {outside} changed"));
-    for line in expected {
-        assert!(output.contains(&line), "{line}, not: {output}");
-    }
-    let refused = project.dagmar(&["reproduce", "r1"]);
-    assert!(refused.err.contains("has changed since r1 ran"), "{refused:?}");
-
-    project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
-    let retried = project.dagmar(&["retry", "r1"]);
-    assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert_eq!(project.dagmar(&["logs", "r1/last:2"]).out, "x is new\n");
-}
-
-#[test]
-fn a_step_reruns_to_recreate_files_that_a_later_step_needs() {
-    let project = TestProject::with(
-        "
-steps:
-  early: {command: 'sleep 0.1'}
-  make: {needs: [early], command: 'sleep 0.1; echo made > $(printf ge)n.txt; sleep 0.1'}
-  late: {needs: [make], command: 'sleep 0.1'}
-  read: {needs: [late], command: 'cat gen.txt'}
-",
-    );
-    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(0));
-    project.remove("gen.txt");
-    let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
-    assert_eq!(next.code, Some(0), "{next:?}");
-    assert!(next.err.contains("reusing 1 result from r1"), "{next:?}");
-    assert!(next.err.contains("make  runs: output file gen.txt"), "{next:?}");
-    assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
+    let readers = ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute"];
+    assert_eq!(rerun_steps(), readers.map(|step| format!("{step}: runs: a.csv changed")));
 }
 
 #[test]
@@ -261,7 +172,7 @@ fn a_result_is_compared_with_the_files_that_made_it() {
     let project = TestProject::with(
         "
 steps:
-  a: {command: 'echo x=$(cat s.txt) >> $DAGMAR_OUTPUT'}
+  a: {trace: true, command: 'echo x=$(cat s.txt) >> $DAGMAR_OUTPUT'}
   b: {needs: [a], command: sh f.sh}
 ",
     );
@@ -274,7 +185,7 @@ steps:
     // The retry has reused a result that was computed from the first file.
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("a  runs: file s.txt changed"), "{}", retried.err);
+    assert!(retried.err.contains("a  runs: s.txt changed"), "{}", retried.err);
     assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], 2);
 }
 
@@ -326,31 +237,30 @@ steps: {one: {command: 'echo n=$n; false'}}
 }
 
 #[test]
-fn copies_of_a_project_do_not_hide_a_new_secret() {
+fn the_environment_of_the_caller_counts_for_a_new_run_but_not_for_a_retry() {
     let project = TestProject::with(
-        "
-steps:
-  ask: {secrets: [TOKEN], command: 'echo $TOKEN | wc -c'}
-  other: {command: 'echo $STAGE'}
-",
+        "steps: {ask: {cache: true, command: 'echo $STAGE'}, last: {command: 'false'}}",
     );
-    let run = |name: &str, [token, stage]: [&str; 2], flags: &[&str]| {
-        let mut run = project.command(&[&["run", "--isolated", "--run-id", name], flags].concat());
-        let run = run.env("TOKEN", token).env("STAGE", stage).output().expect("it runs");
-        String::from_utf8_lossy(&run.stderr).into_owned()
+    let dagmar = |stage: &str, arguments: &[&str]| {
+        let output = project.command(arguments).env("STAGE", stage).output().expect("it runs");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    run("r1", ["one", "x"], &[]);
-    let same = run("r2", ["one", "x"], &["--use-cached", "r1"]);
-    assert!(same.contains("r2  reusing 2 results from r1"), "{same}");
-    let changed = run("r3", ["two", "y"], &["--use-cached", "r1"]);
-    assert!(changed.contains("runs: secret TOKEN changed"), "{changed}");
-    assert!(changed.contains("runs: variable STAGE changed"), "{changed}");
+    dagmar("test", &["run", "--run-id", "r"]);
+    let use_cached = ["run", "--dry-run", "--use-cached", "r"];
+    for (stage, arguments, expected) in [
+        ("test", &use_cached[..], "ask   keeps its result"),
+        ("prod", &use_cached, "ask   runs: variable STAGE changed"),
+        ("prod", &["retry", "r", "--dry-run"], "ask   keeps its result"),
+    ] {
+        let plan = dagmar(stage, arguments);
+        assert!(plan.contains(expected), "{stage} {arguments:?}: {plan}");
+    }
 }
 
 /// The lines of a plan without the workers, whose names differ from host to host.
 fn verdicts(plan: &CommandOutput) -> Vec<&str> {
     let verdict = |line| str::split_once(line, "  (on ").map_or(line, |(verdict, _)| verdict);
-    plan.out.lines().map(verdict).collect()
+    plan.out.lines().filter(|line| line.contains("  ")).map(verdict).collect()
 }
 
 #[test]
@@ -379,7 +289,7 @@ steps:
     assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/tell:2"]).out, "one\n");
     let refused = cluster.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("nothing has changed since"), "{refused:?}");
+    assert!(refused.err.contains("r has succeeded"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
     let run = ["run", "-p", &dir_param, "--run-id", "s", "--use-cached", "r"];
@@ -396,6 +306,13 @@ steps:
     assert_eq!((rerun.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{rerun:?}");
     project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
-    let expected = ["load  runs: file load.sh changed", "tell  runs: depends on load"];
-    assert_eq!(verdicts(&plan), expected, "{plan:?}");
+    assert!(plan.out.starts_with("changed: load.sh\n"), "{plan:?}");
+}
+
+#[test]
+fn on_a_cluster_the_worker_validates_a_cached_step() {
+    let cluster = Cluster::with("steps: {a: {cache: true, command: 'echo hello'}}");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let plan = cluster.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
+    assert_eq!(verdicts(&plan), ["a  runs: unless there is a cache hit"], "{plan:?}");
 }

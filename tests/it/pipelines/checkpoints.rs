@@ -34,22 +34,22 @@ fn a_retry_starts_from_the_checkpoint_of_its_run() {
 }
 
 #[test]
-fn a_checkpoint_keeps_its_links_and_is_dropped_when_an_input_changes() {
+fn a_checkpoint_keeps_its_links_and_is_dropped_when_a_value_changes() {
     let project = TestProject::with(
         "
 steps:
   a:
     keep: [ck/]
     command: |
-      [ -e ck ] || { mkdir -p ck/e1; cp data.txt ck/e1/s; ln -s e1 ck/latest; exit 1; }
+      [ -e ck ] || { mkdir -p ck/e1; echo $version > ck/e1/s; ln -s e1 ck/latest; exit 1; }
       cat ck/latest/s
 ",
     );
-    project.write("data.txt", "old\n");
-    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
-    project.write("data.txt", "new\n");
-    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "the step starts afresh");
-    project.write("unread.txt", "");
+    let run = project.dagmar(&["run", "--isolated", "--run-id", "r", "-p", "version=old"]);
+    assert_eq!(run.code, Some(1));
+    let retried = project.dagmar(&["retry", "r", "-p", "version=new"]);
+    assert_eq!(retried.code, Some(1), "the step starts afresh");
+    project.write("edited.txt", "");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\n");
 }

@@ -25,7 +25,7 @@ steps:
     branch:
       steps:
         add: {command: 'sum=$(expr $n + 1)', returns: [sum]}
-        look: {command: 'cat $DAGMAR_LISTS'}
+        look: {with: {all: $numbers}, command: 'echo $all'}
 ";
 
 #[test]
@@ -79,22 +79,6 @@ fn a_reused_result_overwrites_no_edited_file() {
 }
 
 #[test]
-fn a_retargeted_link_is_a_change() {
-    for flags in ["", "--isolated"] {
-        let project = TestProject::with("steps: {a: {command: cat latest/n}}");
-        for day in ["1", "2"] {
-            std::fs::create_dir(project.path(day)).expect("the folder is new");
-            project.write(&format!("{day}/n"), &day.repeat(2));
-        }
-        symlink("1", project.path("latest")).expect("the link is new");
-        run_expecting(&project, &format!("run --run-id r {flags}"), 0);
-        project.remove("latest");
-        symlink("2", project.path("latest")).expect("the link is new");
-        assert!(run_expecting(&project, "retry r", 0).err.contains("runs: file latest/n"));
-    }
-}
-
-#[test]
 fn a_metric_is_compared_like_a_value() {
     let steps = "steps: {a: {command: export DAGMAR_TRACK_loss=$$}}";
     let project = TestProject::with(steps);
@@ -137,7 +121,7 @@ fn a_shell_leaves_no_run_behind() {
 
 #[test]
 fn a_shorter_list_is_a_change_though_no_step_runs() {
-    let project = TestProject::with(&ITEMS.replace("cat $DAGMAR_LISTS", "true"));
+    let project = TestProject::with(&ITEMS.replace("with: {all: $numbers}, ", ""));
     run_expecting(&project, "run --run-id r -p numbers=[1,2]", 0);
     run_expecting(&project, "retry r -p numbers=[1]", 0);
     assert_eq!(project.run_log("r").expect("a run log")["parameters"]["sum"], json!([2]));
@@ -145,16 +129,17 @@ fn a_shorter_list_is_a_change_though_no_step_runs() {
 
 const SORTED: &str = "
 steps:
-  a: {command: 'sort -o t t', catalog: {put: [t]}}
+  a: {trace: true, command: 'sort -o t t', catalog: {put: [t]}}
   b: {needs: [a], command: 'echo z >> t; false', catalog: {get: [t]}}
 ";
 
 #[test]
-fn a_file_that_a_later_run_has_written_is_not_edited() {
+fn what_a_failed_step_did_to_an_artifact_is_undone_for_its_retry() {
     let project = TestProject::with(SORTED);
     project.write("t", "a\n");
-    for command in ["run --run-id r", "run --use-cached r", "run --use-cached r"] {
+    for command in ["run --run-id r", "retry r", "retry r"] {
         run_expecting(&project, command, 1);
+        assert_eq!(project.read("t"), "a\nz\n");
     }
 }
 
@@ -164,5 +149,5 @@ fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
     project.write("t", "a\n");
     run_expecting(&project, "run --run-id r --isolated", 1);
     project.write("t", "mine\n");
-    assert!(run_expecting(&project, "retry r", 1).err.contains("a  runs: file t"));
+    assert!(run_expecting(&project, "retry r", 1).err.contains("a  runs: t changed"));
 }

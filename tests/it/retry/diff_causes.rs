@@ -248,10 +248,10 @@ fn a_retry_names_and_uses_changed_files_locally_and_on_a_cluster() {
     project.write("s.sh", "exit 0");
     for retried in [local(&["retry", "apart"]), remote(&["retry", "r"])] {
         assert_eq!(retried.code, Some(0), "{retried:?}");
-        let named = "  changed: file s.sh, line 1  exit 1 → exit 0\n";
+        let named = "  changed: s.sh\n";
         assert!(retried.err.contains(named), "{retried:?}");
     }
     let retried = local(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert!(retried.err.contains("  changed: file s.sh"), "{retried:?}");
+    assert!(retried.err.contains("  changed: s.sh"), "{retried:?}");
 }

@@ -5,3 +5,4 @@ pub mod diff;
 pub mod diff_causes;
 pub mod reproduce;
 pub mod selection;
+pub mod traces;

@@ -123,5 +123,5 @@ steps:
     assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
     project.write("f.sh", old);
     let plan = dagmar(&["run", "--dry-run", "--use-cached", "n"]);
-    assert!(plan.out.contains("runs: file f.sh"), "one item had another file: {plan:?}");
+    assert!(plan.out.contains("changed: f.sh"), "one item had another file: {plan:?}");
 }

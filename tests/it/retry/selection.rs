@@ -47,8 +47,7 @@ fn a_run_is_retried_until_it_succeeds() {
             "{arguments:?}"
         );
     };
-    // The files that let steps succeed are inputs of all items.
-    let retry = ["retry", "r", "--keep-successful"];
+    let retry = ["retry", "r"];
     for name in ["load", "Oslo"] {
         project.write(name, "");
     }
@@ -411,12 +410,24 @@ fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
 }
 
 #[test]
-fn inputs_are_fingerprinted_before_the_first_step_starts() {
-    // Hashing `large` takes much longer than starting a step.
+fn an_approval_is_requested_again_only_if_a_step_before_it_reruns() {
     let project = TestProject::with(
-        "steps: {first: {command: 'test -e .dagmar/live/r/sources && test -e large'}}",
+        "
+steps:
+  train: {command: 'true'}
+  review: {type: approval, needs: [train]}
+  deploy: {needs: [review], command: 'false'}
+",
     );
-    std::fs::write(project.path("large"), vec![0; 32 << 20]).expect("the project is writable");
-    let run = project.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(run.code, Some(0), "{run:?}");
+    let approve = |arguments: &[&str]| {
+        let run = project.start(arguments);
+        wait_until("the approval is granted", || {
+            (project.dagmar(&["approve", "r/review"]).code == Some(0)).then_some(())
+        });
+        assert_eq!(run.wait().code, Some(1));
+    };
+    approve(&["run", "--run-id", "r"]);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert!(retried.err.contains("deploy:2 FAILED"), "{retried:?}");
+    approve(&["retry", "r", "--step", "train"]);
 }

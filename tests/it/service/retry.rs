@@ -13,7 +13,7 @@ use crate::support::project::{CommandOutput, TestProject};
 const SCRIPTS: &str = "
 parameters: {n: 1}
 steps:
-  a: {command: sh a.sh}
+  a: {trace: true, command: sh a.sh}
   b: {needs: [a], command: sh b.sh}
   other: {command: echo $n}
 ";
@@ -49,7 +49,7 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         target.project.write("a.sh", "echo a2");
         target.project.write("b.sh", "echo b2");
         let plan = dagmar(target, "retry r --dry-run", 0).out;
-        let reasons = ["changed: file a.sh", "a runs: file a.sh", "b runs: file b.sh"];
+        let reasons = ["changed: a.sh", "a runs: a.sh changed", "b runs: depends on a"];
         assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
         assert_eq!(target.service.summary(&RunId::new("r")).unwrap().generation, 0);
 
@@ -97,17 +97,6 @@ fn the_original_code_runs_without_touching_the_working_tree() {
 }
 
 #[test]
-fn without_a_snapshot_the_original_code_must_still_be_there() {
-    let project = TestProject::with("steps: {a: {command: sh a.sh}}");
-    project.write("a.sh", "exit 1");
-    project.dagmar(&["run", "--run-id", "r"]);
-    assert_contains(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
-    project.write("a.sh", "exit 0");
-    let refused = project.dagmar(&["retry", "r", "--original"]).err;
-    assert_contains(&refused, &["r has no code snapshot", "changed: file a.sh"]);
-}
-
-#[test]
 fn another_project_with_the_same_file_name_is_not_used() {
     let cluster = Cluster::with("steps: {a: {command: 'cat f; exit 1'}}");
     cluster.project.write("f", "first\n");
@@ -133,7 +122,11 @@ steps:
         dagmar(target, "run --run-id r", 1);
         let fixed = pipeline.replace("echo 1", "echo 2").replace("'false'", "'true'");
         target.project.write("pipeline.yaml", &fixed);
-        let retried = dagmar(target, "retry r", 0).err;
+        for command in ["retry r --dry-run", "retry r", "retry r --step order"] {
+            let refused = dagmar(target, command, 1).err;
+            assert_contains(&refused, &["would rerun pay", "depends on order", "--step pay"]);
+        }
+        let retried = dagmar(target, "retry r --keep-successful", 0).err;
         assert_contains(&retried, &["pay keeps its result: not idempotent"]);
         assert_eq!(output_of(target, "pay"), "paid\n");
         dagmar(target, "retry r --step pay", 0);

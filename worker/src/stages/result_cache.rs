@@ -24,7 +24,7 @@ use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
-use dagmar_storage::{PACKAGE_PREFIX, PYTHON_PREFIX, ResultCache, SALT};
+use dagmar_storage::{"package ", "Python of ", ResultCache, SALT};
 use dagmar_supervisor::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -106,9 +106,9 @@ impl LatestEntry {
         let mut changed: Vec<String> = names.cloned().chain(conflicts).collect();
         changed.sort();
         changed.dedup();
-        if changed.iter().any(|name| name.starts_with(PYTHON_PREFIX)) {
+        if changed.iter().any(|name| name.starts_with("Python of ")) {
             // All packages of another interpreter differ, too.
-            changed.retain(|name| !name.starts_with(PACKAGE_PREFIX));
+            changed.retain(|name| !name.starts_with("package "));
         }
         changed.truncate(LISTED_CHANGES_MAX);
         changed

@@ -79,6 +79,7 @@ impl NextGeneration {
     ) -> Result<Self, Error> {
         let RetryRequest { request, run, selection, source, keep_successful, submitter } = request;
         let record = &archive.manifest.record;
+        let is_original = matches!(source, RetrySource::Original);
         let (mut submission, scope) = match source {
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
                 (*current, InvalidationScope::Definitions)
@@ -96,6 +97,12 @@ impl NextGeneration {
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         inherit(&mut submission.context, record);
+
+        if is_original && submission.context.code_snapshot.is_none() {
+            let run = &submission.run;
+            return Err(Error::new(Code::FilesMissing, format!("{run} has no code snapshot"))
+                .with_help(format!("dagmar retry {run}    uses the current files")));
+        }
 
         let (recorded, mut graph) =
             (archive.run_log()?.decode_graph()?, submission.decode_graph()?);

@@ -1,0 +1,250 @@
+//! What a retry keeps: traced steps by the files that they read, other steps by their definition.
+
+use std::os::unix::fs::symlink;
+
+use crate::service::on_each_backend;
+use crate::support::cluster::Cluster;
+use crate::support::project::{CommandOutput, TestProject};
+
+type Dagmar<'a> = &'a dyn Fn(&str, i32) -> CommandOutput;
+
+#[track_caller]
+fn expect(output: CommandOutput, code: i32) -> CommandOutput {
+    assert_eq!(output.code, Some(code), "{output:?}");
+    output
+}
+
+#[track_caller]
+fn dagmar(project: &TestProject, command: &str, code: i32) -> CommandOutput {
+    expect(project.dagmar(&command.split_whitespace().collect::<Vec<_>>()), code)
+}
+
+/// Runs a test in place, isolated and on a cluster. `run` starts the run `r`.
+fn in_each_mode(pipeline: &str, test: impl Fn(&TestProject, Dagmar<'_>)) {
+    for flags in ["", "--isolated"] {
+        println!("locally {flags}:");
+        let project = TestProject::with(pipeline);
+        let run = format!("run --run-id r {flags}");
+        test(&project, &|command, code| {
+            dagmar(&project, if command == "run" { &run } else { command }, code)
+        });
+    }
+    println!("on a cluster:");
+    let cluster = Cluster::with(pipeline);
+    test(&cluster.project, &|command, code| {
+        let command = if command == "run" { "run --run-id r" } else { command };
+        expect(cluster.dagmar(&command.split_whitespace().collect::<Vec<_>>()), code)
+    });
+}
+
+/// The lines of a retry's plan, without its notes.
+#[track_caller]
+fn plan(dagmar: Dagmar<'_>, flags: &str) -> Vec<String> {
+    let output = dagmar(&format!("retry r --dry-run {flags}"), 0).out;
+    let lines = output.lines().filter(|line| !line.starts_with("note: "));
+    lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+}
+
+#[test]
+fn one_changed_file_reruns_one_item() {
+    let pipeline = "
+parameters: {names: [a, b, c]}
+steps:
+  each:
+    type: map
+    iterate_on: names
+    iterate_as: name
+    branch: {steps: {read: {trace: true, command: 'echo text=$(cat $name.csv) >> $DAGMAR_OUTPUT'}}}
+  tell: {needs: [each], command: 'echo $text'}
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        ["a", "b", "c"].iter().for_each(|name| project.write(&format!("{name}.csv"), name));
+        dagmar("run", 0);
+        project.write("b.csv", "new");
+        let expected = [
+            "changed: b.csv",
+            "each[*].read keeps 2 results, runs for 1 item: b.csv changed",
+            "tell runs: depends on a step that runs again",
+        ];
+        assert_eq!(plan(dagmar, ""), expected);
+        dagmar("retry r", 0);
+        assert_eq!(dagmar("logs r/tell:2", 0).out, "[\"a\", \"new\", \"c\"]\n");
+        assert!(dagmar("retry r", 1).err.contains("nothing has changed since"));
+    });
+}
+
+#[test]
+fn a_step_is_not_blamed_for_the_files_that_its_run_wrote() {
+    let pipeline = "
+steps:
+  look: {trace: true, command: 'ls data; test ! -e data/clean'}
+  clean:
+    trace: true
+    needs: [look]
+    command: 'sort data/raw > data/clean; echo clean >> log'
+    catalog: {put: [data/clean]}
+  count:
+    trace: true
+    needs: [clean]
+    command: 'wc -l data/clean; echo count >> log; rm data/clean'
+    catalog: {get: [data/clean]}
+  last: {needs: [count], command: 'false'}
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        std::fs::create_dir(project.path("data")).expect("it is new");
+        project.write("data/raw", "b\na\n");
+        dagmar("run", 1);
+        let kept = ["look", "clean", "count"].map(|step| format!("{step} keeps its result"));
+        assert_eq!(plan(dagmar, "")[..3], kept);
+        project.write("data/raw", "c\n");
+        assert!(plan(dagmar, "").contains(&"clean runs: data/raw changed".to_owned()));
+        project.write("data/more", "");
+        let look = plan(dagmar, "").into_iter().find(|line| line.starts_with("look "));
+        assert!(look.is_some_and(|line| line.contains("data/more was added")));
+    });
+}
+
+#[test]
+fn an_untraced_step_is_kept_and_the_changed_files_are_listed() {
+    let pipeline = "
+steps:
+  load: {command: 'sh load.sh > out.txt', catalog: {put: [out.txt]}}
+  last: {needs: [load], command: 'false'}
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        project.write("load.sh", "echo 1");
+        project.write("old.txt", "");
+        dagmar("run", 1);
+        assert!(!dagmar("retry r --dry-run", 0).out.contains("note: "));
+        project.write("load.sh", "echo 2");
+        project.remove("old.txt");
+        let expected = [
+            "changed: load.sh",
+            "removed: old.txt",
+            "load keeps its result",
+            "last runs: failed before",
+        ];
+        assert_eq!(plan(dagmar, ""), expected);
+        assert!(dagmar("retry r", 1).err.contains("note: 1 kept step without a trace"));
+        assert_eq!(plan(dagmar, ""), expected, "the result is still that of the first version");
+    });
+}
+
+const FUNCTIONS: &str = "
+def load(rows):
+    print('load', rows)
+
+def fit(rate):
+    print('fit', rate)
+";
+
+#[test]
+fn an_untraced_function_reruns_if_its_own_source_changes() {
+    let pipeline = "
+parameters: {rows: 1, rate: 1}
+steps:
+  load: {command_type: python, command: steps.load}
+  fit: {command_type: python, command: steps.fit}
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        project.write("steps.py", FUNCTIONS);
+        dagmar("run", 0);
+        project.write("steps.py", &FUNCTIONS.replace("'fit'", "'fitted'"));
+        let expected =
+            ["changed: steps.py", "load keeps its result", "fit runs: source of steps.fit changed"];
+        assert_eq!(plan(dagmar, ""), expected);
+    });
+}
+
+#[test]
+fn a_traced_function_depends_only_on_its_arguments() {
+    let pipeline = "
+parameters: {rows: 1, rate: 1}
+steps:
+  load: {cache: true, command_type: python, command: steps.load}
+  fit: {cache: true, command_type: python, command: steps.fit}
+";
+    on_each_backend(pipeline, |target| {
+        target.project.write("steps.py", FUNCTIONS);
+        expect(target.dagmar(&["run", "--run-id", "r"]), 0);
+        let plan = expect(target.dagmar(&["retry", "r", "--dry-run", "-p", "rate=2"]), 0).out;
+        let expected = "load  keeps its result\nfit   runs: parameter rate changed\n";
+        assert!(plan.contains(expected), "{plan}");
+    });
+}
+
+#[test]
+fn a_coordinator_does_not_look_at_files_outside_the_project() {
+    let other = TestProject::new();
+    let outside = other.path("data.txt").display().to_string();
+    let pipeline =
+        format!("steps: {{a: {{trace: true, command: cat {outside}}}, b: {{command: 'false'}}}}");
+    on_each_backend(&pipeline, |target| {
+        other.write("data.txt", "old");
+        expect(target.dagmar(&["run", "--run-id", "r"]), 1);
+        other.write("data.txt", "new");
+        let plan = expect(target.dagmar(&["retry", "r", "--dry-run"]), 0).out;
+        if target.service.shares_working_tree() {
+            assert!(plan.contains("data.txt changed"), "{plan}");
+        } else {
+            assert!(plan.contains("a  keeps its result"), "{plan}");
+            assert_eq!(plan.matches("cannot be checked here").count(), 1, "{plan}");
+        }
+    });
+}
+
+#[test]
+fn a_retargeted_link_is_a_change() {
+    let project = TestProject::with("steps: {a: {trace: true, command: cat latest/n}}");
+    for day in ["1", "2"] {
+        std::fs::create_dir(project.path(day)).expect("the folder is new");
+        project.write(&format!("{day}/n"), day);
+    }
+    symlink("1", project.path("latest")).expect("the link is new");
+    dagmar(&project, "run --run-id r", 0);
+    project.remove("latest");
+    symlink("2", project.path("latest")).expect("the link is new");
+    assert!(dagmar(&project, "retry r", 0).err.contains("runs: latest changed"));
+}
+
+#[test]
+fn the_files_of_kept_steps_are_restored_after_another_run() {
+    let project = TestProject::with(
+        "
+parameters: {n: 1}
+steps:
+  put: {command: 'echo $n > put.txt', catalog: {put: [put.txt]}}
+  traced: {trace: true, command: 'echo $n > traced.txt'}
+  last: {needs: [put, traced], command: 'cat put.txt traced.txt; test -e ok'}
+",
+    );
+    dagmar(&project, "run --run-id r", 1);
+    dagmar(&project, "run --run-id other -p n=2", 1);
+    project.write("ok", "");
+    assert!(dagmar(&project, "retry r", 0).err.contains("2 steps keep their results"));
+    assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n1\n");
+    dagmar(&project, "retry other", 0);
+    assert_eq!(dagmar(&project, "logs other/last:2", 0).out, "2\n2\n");
+}
+
+#[test]
+fn a_retry_refuses_if_another_run_has_overwritten_a_file_that_is_not_stored() {
+    let project = TestProject::with(
+        "
+parameters: {n: 1}
+steps:
+  make: {command: 'echo $n > big.txt', catalog: {put: [big.txt], store_copy: false}}
+  last: {needs: [make], command: 'cat big.txt; test -e ok'}
+",
+    );
+    dagmar(&project, "run --run-id r", 1);
+    dagmar(&project, "run --run-id other -p n=2", 1);
+    project.write("ok", "");
+    let refused = dagmar(&project, "retry r", 1).err;
+    assert!(refused.contains("big.txt has been overwritten since r/make wrote it"), "{refused}");
+    let plan = dagmar(&project, "run --use-cached r --dry-run", 0).out;
+    assert!(plan.contains("make  runs: output big.txt changed"), "{plan}");
+    assert_eq!(project.read("big.txt"), "2\n");
+    dagmar(&project, "retry r --step make", 0);
+    assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n");
+}
