@@ -36,8 +36,6 @@ const MANIFEST: &str = "manifest";
 const CHUNK_BYTES: usize = 1 << 20;
 const TAR_MAGIC: [u8; 5] = *b"ustar";
 const TAR_MAGIC_OFFSET: u64 = 257;
-/// Maximum number of changed files that an export lists.
-const LISTED_MAX: usize = 10;
 
 /// Whether a path is a regular file in the format of a bundle.
 pub fn is_bundle(path: &Path) -> bool {

@@ -24,7 +24,7 @@ use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
-use dagmar_storage::{"package ", "Python of ", ResultCache, SALT};
+use dagmar_storage::{ResultCache, SALT};
 use dagmar_supervisor::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
