@@ -51,7 +51,12 @@ impl WorkingTree for StandaloneBackend {
         None
     }
 
-    fn changed_variables(&self, _task: &Task, _key: &StepKey) -> Vec<KeyPart> {
+    fn changed_variables(
+        &self,
+        _submission: &Submission,
+        _task: &Task,
+        _key: &StepKey,
+    ) -> Vec<KeyPart> {
         Vec::new()
     }
 

@@ -26,7 +26,12 @@ pub trait WorkingTree: LocalWorker {
     fn salt(&self) -> Option<Salt>;
 
     /// The variables and secrets in a key that the task would now get with other values.
-    fn changed_variables(&self, task: &Task, key: &StepKey) -> Vec<KeyPart>;
+    fn changed_variables(
+        &self,
+        submission: &Submission,
+        task: &Task,
+        key: &StepKey,
+    ) -> Vec<KeyPart>;
 
     /// The local images that the tasks' container names refer to.
     fn images(&self, graph: &Graph) -> ImagesByName;

@@ -84,6 +84,7 @@ pub(crate) fn find(
     let mut review = StepReview {
         scope,
         context: &record.context,
+        submission,
         tree,
         images: match tree {
             _ if scope == InvalidationScope::Definitions => ImagesByName::new(),
@@ -94,6 +95,7 @@ pub(crate) fn find(
         snapshot: snapshot.as_deref(),
         snapshots,
         changed_sources: HashMap::new(),
+        changed_variables: HashMap::new(),
         changed_inputs: BTreeMap::new(),
         used_values: BTreeMap::new(),
         earlier_snapshots: BTreeSet::from_iter(project_snapshot(&record.context)),
@@ -170,6 +172,7 @@ struct StepReview<'a> {
     scope: InvalidationScope,
     /// That of the earlier run.
     context: &'a RunContext,
+    submission: &'a Submission,
     tree: Option<&'a dyn WorkingTree>,
     images: ImagesByName,
     traces: TraceCheck<'a>,
@@ -177,6 +180,8 @@ struct StepReview<'a> {
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
     changed_sources: HashMap<(&'a Task, Option<Digest>), bool>,
+    /// By the hash of the recorded variables.
+    changed_variables: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
     changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
     used_values: BTreeMap<String, UsedValues>,
     /// Those with which the submission's files are compared for the user.
@@ -245,7 +250,7 @@ impl<'a> StepReview<'a> {
     fn check_trace(
         &mut self,
         step: &NodeRecord,
-        task: &Task,
+        task: &'a Task,
         trace: &Trace,
         root: Option<Digest>,
     ) -> Result<Vec<PlanReason>, Error> {
@@ -272,12 +277,15 @@ impl<'a> StepReview<'a> {
     }
 
     /// What the cache checks and a retry does not: the network and the caller's environment.
-    fn check_host(&self, task: &Task, trace: &Trace) -> Vec<PlanReason> {
+    fn check_host(&mut self, task: &'a Task, trace: &Trace) -> Vec<PlanReason> {
         let allows_network = task.cache.as_ref().is_some_and(|cache| cache.allows_network());
         let address = trace.connections.first().filter(|_| !allows_network);
         let network = address.map(|address| format!("the step connected to {address}"));
-        let variables = self.tree.map(|tree| tree.changed_variables(task, &trace.key));
-        let variables = variables.into_iter().flatten().map(|part| format!("{part} changed"));
+        let compare =
+            |tree: &dyn WorkingTree| tree.changed_variables(self.submission, task, &trace.key);
+        let known = self.changed_variables.entry((task, trace.key.digest(KeyPart::is_salted)));
+        let variables = known.or_insert_with(|| self.tree.map(compare).unwrap_or_default());
+        let variables = variables.iter().map(|part| format!("{part} changed"));
         network.into_iter().chain(variables).map(PlanReason::NotCacheable).collect()
     }
 }
