@@ -45,10 +45,6 @@ pub enum EnvelopeKind {
     HashMemo = 14,
     /// Trials that a worker daemon was asked to start, persisted for its successor.
     PersistedStart = 15,
-    /// The files that the commands of a run refer to, as they were when it ran.
-    Sources = 16,
-    /// The results that the steps of a reproduction return instead of running.
-    RecordedResults = 26,
     /// A node of a directory tree in the catalog.
     TreeNode = 17,
     /// What a step was given, read and wrote.
@@ -57,6 +53,8 @@ pub enum EnvelopeKind {
     SharedInputs = 19,
     /// The accesses that a tracer reports to its worker.
     TracerReport = 20,
+    /// The results that the steps of a reproduction return instead of running.
+    RecordedResults = 26,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

@@ -11,7 +11,7 @@ use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::index;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
-use crate::{Project, input_fingerprints, logs, recorded_code, run_sinks};
+use crate::{Project, logs, recorded_code, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
@@ -27,15 +27,8 @@ pub fn archive(
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
     let code = context.code_identities.clone();
-    let graph = run_log.decode_graph()?;
-    let sources = Some(input_fingerprints::collect_at_end(
-        live.project(),
-        live.dir(),
-        &graph,
-        &run_log.record,
-    )?);
-    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
-    let may_use_cache = graph.has_cached_tasks();
+    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments) };
+    let may_use_cache = run_log.decode_graph()?.has_cached_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     let delivered = run_sinks::deliver(project, live.run());

@@ -7,8 +7,8 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunState;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
-use dagmar_common::record::{RunState, Submission};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
@@ -19,7 +19,7 @@ use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
 use crate::recorded_code::{CodeWatch, RecordedCode};
-use crate::{Project, archiving, input_fingerprints, signals};
+use crate::{Project, archiving, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -40,8 +40,8 @@ pub(crate) fn launch(
 ) -> Result<StartedRun, Error> {
     let (project, submission) = (&directory.project, &mut launch.submission);
     let live = match launch.import {
-        Some(ImportedSteps { generation: generation @ 1.., inputs_verified, .. }) => {
-            claim_generation(project, &submission.run, generation, inputs_verified)?
+        Some(ImportedSteps { generation: generation @ 1.., .. }) => {
+            claim_generation(project, &submission.run, generation)?
         }
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
@@ -70,19 +70,11 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveR
 }
 
 /// Claims the next generation of an archived run. It inherits the output of earlier attempts.
-fn claim_generation(
-    project: &Project,
-    run: &RunId,
-    generation: u32,
-    inputs_verified: bool,
-) -> Result<LiveRun, Error> {
+fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<LiveRun, Error> {
     let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
     let live =
         LiveRun::claim_next(project, run, generation)?.ok_or_else(|| taken_over_error(run))?;
     archive.link_logs_into(&live.logs())?;
-    if !inputs_verified {
-        input_fingerprints::inherit(&live, &archive.sources()?)?;
-    }
     Ok(live)
 }
 
@@ -99,11 +91,6 @@ pub fn start(
     let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
-        if let FirstCommand::Launch(launch) = &command
-            && let Err(error) = record_inputs(&live, &launch.submission)
-        {
-            tracing::warn!(%error, "cannot record the inputs of the run");
-        }
         let is_accepted = command.apply(&engine.runs(), &run)?;
         Ok(is_accepted.then_some((engine, changes)))
     });
@@ -119,7 +106,7 @@ pub fn start(
     };
     let runs = engine.runs();
     if let Err(error) = record_start(directory, &live, &runs, mode) {
-        tracing::warn!(%error, "cannot record the pipeline and the inputs of the run");
+        tracing::warn!(%error, "cannot record the pipeline of the run");
     }
     let service = Registration::open(directory, &live, runs);
     let code = code.and_then(|code| code.watch(directory, &live));
@@ -157,7 +144,7 @@ impl FirstCommand {
     }
 }
 
-/// Records the pipeline's name for `ls`, and the files that steps read for later reuse.
+/// Records the pipeline's name for `ls`, and reports if a resumed run's pipeline has changed.
 fn record_start(
     directory: &StandaloneBackend,
     live: &LiveRun,
@@ -166,36 +153,14 @@ fn record_start(
 ) -> Result<(), Error> {
     let run = live.run();
     live.record_pipeline(&runs.summary(run)?.pipeline)?;
-    if mode == OpenMode::New {
+    if mode != OpenMode::Resume {
         return Ok(());
     }
-    let run_log = runs.run_log(run)?;
-    let (record, context) = (&run_log.record, &run_log.record.context);
-    if mode == OpenMode::Resume
-        && let Some(changed) = pipeline_files::changed_file(directory.project.root(), context)
-    {
+    let context = runs.run_log(run)?.record.context;
+    if let Some(changed) = pipeline_files::changed_file(directory.project.root(), &context) {
         directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
     }
-    if context.code_snapshot.is_some() {
-        return Ok(());
-    }
-    let values = record.initial_parameters.iter().chain(&record.final_parameters);
-    input_fingerprints::record_at_start(live, &run_log.decode_graph()?, context, values)
-}
-
-/// Fingerprints the files that steps read. This must happen before any step starts, or a file that
-/// a step is just writing would look like an input that changed during the run.
-fn record_inputs(live: &LiveRun, submission: &Submission) -> Result<(), Error> {
-    if submission.context.code_snapshot.is_some() {
-        return Ok(());
-    }
-    let graph = submission.decode_graph()?;
-    input_fingerprints::record_at_start(
-        live,
-        &graph,
-        &submission.context,
-        submission.parameters.iter(),
-    )
+    Ok(())
 }
 
 /// Removes a live directory whose process died before the submission was acknowledged, and returns

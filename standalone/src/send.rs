@@ -13,12 +13,12 @@ use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::code_snapshots;
-use dagmar_runs::inputs::task_at;
+use dagmar_runs::{code_snapshots};
 use dagmar_runs::retry::{end_paused, plan};
-use dagmar_runs::steps::for_each_step;
+use dagmar_runs::steps::{for_each_step, task_at};
+use dagmar_storage::BlobStore;
 use dagmar_storage::references::BlobUses;
-use dagmar_storage::{BlobStore, upload};
+use dagmar_storage::{upload};
 use dagmar_submission::{code_snapshot, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
@@ -85,13 +85,14 @@ impl Transfer<'_> {
             let mut earlier = context.replaced_snapshots.iter().filter_map(|it| it.snapshot);
             earlier.try_for_each(|root| references.tree(root))?;
             plan::follow_results(references, plan.stored_results())?;
+            plan::follow_results(references, plan.traces())?;
             checkpoints.iter().try_for_each(|(_, listing)| references.tree(*listing))
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
         self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
         let mut transfer = RunTransfer::default();
         for (key, listing) in checkpoints {
-            transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
+            transfer.checkpoints.push(Checkpoint { key: Some(key), tree: Some(listing) });
         }
         context.transfer = Some(transfer);
         Ok((submission, plan))

@@ -1,7 +1,10 @@
 //! Traversal of the steps in a run log.
 
 use dagmar_api::{RunLog, RunLogEntries, no_such_step};
+use std::collections::{HashMap};
 use dagmar_common::error::Error;
+use dagmar_common::graph::{Graph, NodeKind, Task};
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
 
 /// Visits every step, including each step of frames that are stored folded.
@@ -28,4 +31,28 @@ pub fn find_step(run_log: RunLog, path: &str) -> Result<NodeRecord, Error> {
         Ok(())
     })?;
     found.ok_or_else(|| no_such_step(&run_log.record.run_id, path))
+}
+
+/// [`Graph::task_at`] for all steps of a run, without searching the graph for each.
+pub(crate) struct TaskIndex<'g> {
+    graph: &'g Graph,
+    /// None where several tasks share a path, as branches do whose names are numbers.
+    by_pattern: HashMap<String, Option<&'g Task>>,
+}
+
+impl<'g> TaskIndex<'g> {
+    pub fn new(graph: &'g Graph) -> Self {
+        let mut by_pattern = HashMap::new();
+        for (path, task) in graph.steps() {
+            by_pattern
+                .entry(wildcard_path(&path))
+                .and_modify(|it| *it = None)
+                .or_insert(Some(task));
+        }
+        TaskIndex { graph, by_pattern }
+    }
+
+    pub fn get(&self, path: &str) -> Option<&'g Task> {
+        self.by_pattern.get(&wildcard_path(path))?.or_else(|| self.graph.task_at(path))
+    }
 }

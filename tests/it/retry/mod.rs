@@ -2,3 +2,4 @@
 
 pub mod changed_pipelines;
 pub mod selection;
+pub mod traces;
