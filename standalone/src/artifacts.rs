@@ -16,7 +16,7 @@ use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_runs::steps::{for_each_step, task_at};
+use dagmar_runs::steps::for_each_step;
 use dagmar_storage::tree::{self, Entry, EntryKind, StoredContents};
 use dagmar_storage::{BlobStore, hash, regular_file};
 use dagmar_worker::stages::task_directory;
@@ -42,7 +42,7 @@ pub(crate) fn check_live_retry(
     for_each_step(run_log.entries, |step| {
         if step.status == NodeStatus::Failed
             && selection.covers(&step.path)
-            && let (Some(last), Some(task)) = (step.attempts.last(), task_at(&graph, &step.path))
+            && let (Some(last), Some(task)) = (step.attempts.last(), graph.task_at(&step.path))
         {
             let ended = WallTime(last.started_at.0 + last.duration.0 as i64);
             let mut task = task.clone();

@@ -15,7 +15,7 @@ use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{code_snapshots};
 use dagmar_runs::retry::{end_paused, plan};
-use dagmar_runs::steps::{for_each_step, task_at};
+use dagmar_runs::steps::for_each_step;
 use dagmar_storage::BlobStore;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::{upload};
@@ -148,7 +148,7 @@ fn checkpoints(
     for_each_step(run_log.entries, |step| {
         if step.status != NodeStatus::Succeeded
             && !step.attempts.is_empty()
-            && let Some(task) = task_at(&graph, &step.path).filter(|task| !task.keep.is_empty())
+            && let Some(task) = graph.task_at(&step.path).filter(|task| !task.keep.is_empty())
         {
             let listing = listings
                 .entry(task)

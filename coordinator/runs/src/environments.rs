@@ -11,7 +11,6 @@ use dagmar_storage::BlobSource;
 
 use crate::archive::Archive;
 use crate::images;
-use crate::inputs::task_at;
 use crate::steps::for_each_step;
 
 /// The environment of a step's last attempt; None if it was not recorded.
@@ -57,7 +56,7 @@ fn recorded_pins(
     let mut by_task = BTreeMap::<&Task, _>::new();
     let mut by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
     for_each_step(run_log.entries, |step| {
-        let recorded = task_at(&original, &step.path).and_then(|it| it.environment.python.as_ref());
+        let recorded = original.task_at(&step.path).and_then(|it| it.environment.python.as_ref());
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
@@ -70,7 +69,7 @@ fn recorded_pins(
         }
         by_definition.insert(recorded, blob);
         let task =
-            task_at(graph, &step.path).filter(|it| definition(it).as_ref() == Some(recorded));
+            graph.task_at(&step.path).filter(|it| definition(it).as_ref() == Some(recorded));
         if let Some(task) = task {
             let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
             let latest = by_task.entry(task).or_insert(attempt);

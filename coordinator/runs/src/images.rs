@@ -10,7 +10,7 @@ use dagmar_common::graph::{Graph, Task};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeRecord;
 
-use crate::steps::{for_each_step, task_at};
+use crate::steps::for_each_step;
 
 /// The digests of the images that one machine has.
 pub type ImagesByName = BTreeMap<String, Vec<String>>;
@@ -39,7 +39,7 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
     let mut last = BTreeMap::<&Task, _>::new();
     for_each_image(run_log.entries, |step, digest| {
         let is_selected = only_step.is_none_or(|path| *path == *step.path);
-        if let Some(task) = task_at(&graph, &step.path).filter(|_| is_selected) {
+        if let Some(task) = graph.task_at(&step.path).filter(|_| is_selected) {
             let started = step.attempts.last().map(|attempt| attempt.started_at);
             if last.get(task).is_none_or(|(latest_start, _)| *latest_start < started) {
                 last.insert(task, (started, digest));

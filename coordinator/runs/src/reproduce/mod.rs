@@ -27,7 +27,6 @@ use recording::Recording;
 pub(crate) use report::report;
 
 use crate::archive::Archive;
-use crate::inputs::task_at;
 use crate::retry::not_ended_error;
 use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
 

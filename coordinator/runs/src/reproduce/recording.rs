@@ -15,7 +15,7 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{Trace, TracedPath};
 use dagmar_storage::tree::{self, Entry, Tree};
 
-use super::{no_snapshot_error, task_at};
+use super::no_snapshot_error;
 use crate::{code_snapshots, diff};
 
 pub(super) struct Recording {
@@ -39,7 +39,7 @@ impl Recording {
         let (run, mut steps) = (diff::load_side(run_log)?, Vec::new());
         for node in run.steps.values() {
             let has_ended = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-            let Some(task) = task_at(&run.graph, &node.path).filter(|_| has_ended) else {
+            let Some(task) = run.graph.task_at(&node.path).filter(|_| has_ended) else {
                 continue;
             };
             let trace = Trace::named_in(&node.outputs).map(|blob| Trace::load(blobs, blob));
@@ -64,7 +64,7 @@ impl Recording {
     }
 
     pub fn task(&self, step: &RecordedTask) -> Option<&Task> {
-        task_at(&self.run.graph, &step.node.path)
+        self.run.graph.task_at(&step.node.path)
     }
 
     /// The project before any step of the run had run.

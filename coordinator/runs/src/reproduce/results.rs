@@ -16,7 +16,7 @@ use dagmar_common::value::Value;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 
 use super::recording::Recording;
-use super::{remove_tracking, task_at};
+use super::remove_tracking;
 use crate::archive::Archive;
 
 /// Turns approvals into tasks that repeat the recorded decisions.
@@ -59,8 +59,8 @@ pub(super) fn collect(
     };
     for node in recording.run.steps.values() {
         // The original's steps that were generated are not in a newer graph yet.
-        let task = task_at(graph, &node.path).or_else(|| {
-            task_at(&recorded_graph, &node.path).filter(|_| graph.may_contain(&node.path))
+        let task = graph.task_at(&node.path).or_else(|| {
+            recorded_graph.task_at(&node.path).filter(|_| graph.may_contain(&node.path))
         });
         let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some());
         let Some(mut step) = result_of(node).filter(|_| may_replay) else { continue };
@@ -102,7 +102,7 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
 
 /// Whether the step would compute something else. Its resources and retry policy do not count.
 fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
-    let (old_task, new_task) = match [old, new].map(|graph| task_at(graph, &node.path)) {
+    let (old_task, new_task) = match [old, new].map(|graph| graph.task_at(&node.path)) {
         [Some(old), Some(new)] => (old, new),
         // A generated step is defined by a value, which its step may generate differently now.
         [Some(_), None] => return true,
