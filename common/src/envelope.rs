@@ -55,6 +55,8 @@ pub enum EnvelopeKind {
     SharedInputs = 19,
     /// The accesses that a tracer reports to its worker.
     TracerReport = 20,
+    /// An entry of the result cache.
+    CacheEntry = 24,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

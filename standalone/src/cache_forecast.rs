@@ -1,103 +1,295 @@
 //! Predicts the cache hits of a run in this directory before it starts.
+//!
+//! It follows the graph as the engine would if every step were a hit. What comes after a step that
+//! runs is unknown, since that step may write any file and return any value.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::graph::{
+    Composite, CompositeMode, EdgeKind, Graph, MapItems, NodeKind, ParameterKinds, StepArgument,
+    Task,
+};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
-use dagmar_common::lease::{StartTrial, TrialName};
+use dagmar_common::lease::{MapNames, OutputSource, OutputValue, StartTrial, TrialName};
+use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::Submission;
-use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::scope::{Rank, Scope, ValueView};
+use dagmar_common::value::Value;
+use dagmar_common::{artifact, json_list};
 use dagmar_runs::dry_run::{CacheForecast, initial_scope};
-use dagmar_worker::stages::{CachePrediction, predict_cache};
+use dagmar_storage::StoredItems;
+use dagmar_worker::stages::{CacheForecaster, CachePrediction, single_line};
 
-use crate::Project;
+use crate::StandaloneBackend;
 
-/// Follows cache hits from the first steps, and stops at steps that must run, have a condition or
-/// are composites.
-pub(crate) fn cache_hits(
-    project: &Project,
+const NO_EARLIER_RESULT: &str = "no earlier run has a result for this step";
+
+pub(crate) fn forecast(
+    backend: &StandaloneBackend,
     submission: &Submission,
     graph: &Graph,
 ) -> CacheForecast {
-    let (root, mut forecast) = (graph.root(), CacheForecast::new());
-    let base = Some(Arc::new(initial_scope(submission)));
-    // For each step: the number of incoming edges taken, and the values that they carried.
-    let mut incoming = vec![(0, ValueView::default()); root.len() as usize];
-    let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
-    let mut ready: Vec<NodeNo> = root.nodes().filter(is_first).collect();
-    while let Some(node) = ready.pop() {
-        let mut view = std::mem::take(&mut incoming[node.0 as usize].1);
-        let outputs = match root.kind(node) {
-            NodeKind::Stub => Vec::new(),
-            NodeKind::Task(task) if graph.task(task).cache.is_some() => {
-                let scope = Scope { overlay: view.clone(), base: base.clone() };
-                let task = Arc::new(graph.task(task).clone());
-                let Ok(bound) = task.bind(&|name| scope.get(name).cloned()) else { continue };
-                let scope = match bound.arguments {
-                    Some(overlay) => Scope { overlay, base: scope.only_artifacts() },
-                    None => scope,
-                };
-                let start = trial(submission, (root.name(node), node), bound.task, scope);
-                let (reasons, outputs) =
-                    match predict_cache(&start, project.root(), &project.catalog()) {
-                        Ok(CachePrediction::Hit(outputs)) => (Vec::new(), Some(outputs)),
-                        Ok(CachePrediction::Miss(changed)) if !changed.is_empty() => {
-                            (changed.iter().map(|input| format!("{input} changed")).collect(), None)
-                        }
-                        Ok(_) => {
-                            (vec!["no earlier run has a result for this step".to_owned()], None)
-                        }
-                        Err(_) => continue,
-                    };
-                forecast.insert(root.name(node).to_owned(), reasons);
-                let Some(outputs) = outputs else { continue };
-                outputs
-            }
-            _ => continue,
-        };
-        if graph.condition(SectionNo(0), node).is_some() {
-            continue;
-        }
-        for output in
-            outputs.into_iter().filter(|output| !OutputKind::of(&output.key).is_log_only())
-        {
-            view = view.with(&output.key, root.rank(node), output.value);
-        }
-        for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
-            let (edges, joined) = &mut incoming[target.0 as usize];
-            (*edges, *joined) = (*edges + 1, joined.join(&view));
-            ready.extend((*edges == root.incoming(target)).then_some(target));
-        }
-    }
-    forecast
+    let mut walk = Walk {
+        backend,
+        submission,
+        graph,
+        project: submission.context.project.as_str().into(),
+        kinds: Arc::new(ParameterKinds::of(graph)),
+        tasks: graph.tasks.iter().cloned().map(Arc::new).collect(),
+        cache: CacheForecaster::new(backend.project.root(), &backend.project.catalog()),
+        forecast: CacheForecast::new(),
+    };
+    let scope = Arc::new(initial_scope(submission));
+    walk.frame(&Frame { section: SectionNo(0), scope, indices: Vec::new(), maps: Arc::default() });
+    walk.forecast
 }
 
-fn trial(
-    submission: &Submission,
-    (path, node): (&str, NodeNo),
-    task: Arc<Task>,
-    scope: Scope,
-) -> StartTrial {
-    let name = TrialName {
-        run: RunNo::default(),
-        run_id: submission.run.clone(),
-        origin: Default::default(),
-        tag: submission.tag.as_str().into(),
-        path: path.into(),
-        node,
-        attempt: 1,
-        indices: Arc::default(),
-        maps: Arc::default(),
-        granted: LogIndex(0),
-    };
-    StartTrial {
-        fence: Fence(0),
-        name,
-        task,
-        scope,
-        kinds: Arc::default(),
-        code_snapshot: None,
-        preceding_steps: None,
+struct Walk<'a> {
+    backend: &'a StandaloneBackend,
+    submission: &'a Submission,
+    graph: &'a Graph,
+    project: Arc<str>,
+    kinds: Arc<ParameterKinds>,
+    tasks: Vec<Arc<Task>>,
+    cache: CacheForecaster,
+    forecast: CacheForecast,
+}
+
+/// One instance of a section.
+struct Frame {
+    section: SectionNo,
+    scope: Arc<Scope>,
+    /// Its number in each enclosing composite, and the names that those give to their items.
+    indices: Vec<u32>,
+    maps: Arc<[MapNames]>,
+}
+
+/// The outputs of a node or a frame. The lowest bit of a rank says whether a map collects the value
+/// in a list. None if they are unknown.
+type Outputs = Option<ValueView>;
+
+impl Walk<'_> {
+    fn frame(&mut self, frame: &Frame) -> Outputs {
+        let section = self.graph.section(frame.section);
+        // For each node: the number of incoming edges taken, and the values that they carried.
+        let mut incoming = vec![(0, Some(ValueView::default())); section.len() as usize];
+        let is_first = |node: &NodeNo| section.is_head(*node) && section.incoming(*node) == 0;
+        let mut ready: Vec<NodeNo> = section.nodes().filter(is_first).collect();
+        let mut result = Some(ValueView::default());
+        while let Some(node) = ready.pop() {
+            let view = incoming[node.0 as usize].1.take();
+            let outputs = self.node(frame, node, view.clone());
+            let view = view.zip(outputs).map(|(view, outputs)| {
+                outputs.iter().fold(view, |view, OutputValue { key, value, source }| {
+                    let rank = section.rank(node) << 1 | Rank::from(*source == OutputSource::File);
+                    view.with(key, rank, value.clone())
+                })
+            });
+            result = join(&result, &view);
+            for (_, next) in section.edges(node).iter().filter(|it| it.0 != EdgeKind::OnFailure) {
+                let (edges, joined) = &mut incoming[next.0 as usize];
+                (*edges, *joined) = (*edges + 1, join(joined, &view));
+                ready.extend((*edges == section.incoming(next)).then_some(next));
+            }
+        }
+        // A step that also follows a failure handler has not been reached.
+        let is_waiting = |node: NodeNo| {
+            let edges = incoming[node.0 as usize].0;
+            0 < edges && edges < section.incoming(node) && !section.kind(node).is_terminal()
+        };
+        result.filter(|_| !section.nodes().any(is_waiting))
     }
+
+    /// The outputs of a node that sees `view`.
+    fn node(&mut self, frame: &Frame, node: NodeNo, view: Outputs) -> Option<Vec<OutputValue>> {
+        let graph = self.graph;
+        let condition = graph.condition(frame.section, node);
+        // A finalizer is given the state of the run.
+        let view = view.filter(|_| condition.is_none_or(|it| it.finalizer.is_none()));
+        let scope = view.map(|overlay| Scope { overlay, base: Some(frame.scope.clone()) });
+        let outputs = match graph.section(frame.section).kind(node) {
+            NodeKind::Stub | NodeKind::Success => Some(Vec::new()),
+            NodeKind::Fail | NodeKind::Approval(_) => None,
+            NodeKind::Task(task) => self.task(frame, node, task.0 as usize, scope),
+            NodeKind::Composite(it) => self.composite(frame, graph.composite(it), scope?),
+        };
+        outputs.filter(|_| condition.is_none())
+    }
+
+    fn task(
+        &mut self,
+        frame: &Frame,
+        node: NodeNo,
+        task: usize,
+        scope: Option<Scope>,
+    ) -> Option<Vec<OutputValue>> {
+        self.tasks[task].cache.as_ref()?;
+        let start = scope.and_then(|scope| self.trial(frame, node, &self.tasks[task], scope));
+        let step = self.forecast.entry(self.graph.path(frame.section, node, &[])).or_default();
+        match start.map(|start| self.cache.predict(&start)) {
+            Some(Ok(CachePrediction::Hit(mut outputs))) => {
+                step.hits += 1;
+                outputs.retain(|output| !OutputKind::of(&output.key).is_log_only());
+                return Some(outputs);
+            }
+            Some(Ok(CachePrediction::Miss(reasons))) if reasons.is_empty() => {
+                step.add_miss(vec![NO_EARLIER_RESULT.to_owned()]);
+            }
+            Some(Ok(CachePrediction::Miss(reasons))) => step.add_miss(reasons),
+            Some(Err(error)) => step.add_unknown(Some(single_line(&error))),
+            None => step.add_unknown(None),
+        }
+        None
+    }
+
+    fn composite(
+        &mut self,
+        parent: &Frame,
+        composite: &Composite,
+        scope: Scope,
+    ) -> Option<Vec<OutputValue>> {
+        let scope = Arc::new(scope);
+        let names = composite.items().map_or_else(MapNames::default, |items| MapNames {
+            lists: items.source_names().map(Arc::from).collect(),
+            items: items.item_names().map(Arc::from).collect(),
+        });
+        let maps: Arc<[MapNames]> = parent.maps.iter().cloned().chain([names]).collect();
+        // Every frame is followed, also after one whose result is unknown.
+        let mut results = Vec::new();
+        for (index, overlay) in (0..).zip(self.frame_values(composite, &scope)?) {
+            results.push(self.frame(&Frame {
+                section: composite.body(index),
+                scope: Arc::new(Scope { overlay, base: Some(scope.clone()) }),
+                indices: [&parent.indices[..], &[index]].concat(),
+                maps: maps.clone(),
+            }));
+        }
+        let results = results.into_iter().collect::<Option<Vec<_>>>()?;
+        composite.reducer().is_none().then(|| self.merge(composite, &results))
+    }
+
+    /// The values with which each frame of a composite starts.
+    fn frame_values(&self, composite: &Composite, scope: &Scope) -> Option<Vec<ValueView>> {
+        match &composite.mode {
+            CompositeMode::Map { items, index_as, .. } => {
+                let list = self.items(items, scope)?;
+                let values = |(index, item): (usize, &str)| {
+                    let index = index.to_string();
+                    let number = index_as.as_deref().map(|name| (name, index.as_str()));
+                    items.bindings(item).chain(number).fold(ValueView::default(), |view, it| {
+                        view.with(&it.0.into(), Rank::MAX, Value::from_raw_json(it.1))
+                    })
+                };
+                Some(json_list::items(&list).enumerate().map(values).collect())
+            }
+            CompositeMode::Parallel { branches, .. } => {
+                Some(vec![ValueView::default(); branches.len()])
+            }
+            CompositeMode::Nested { arguments, .. } => {
+                Some(vec![StepArgument::resolve_all(arguments, &|it| scope.get(it).cloned()).ok()?])
+            }
+            CompositeMode::Dynamic { .. }
+            | CompositeMode::Conditional { .. }
+            | CompositeMode::Loop { .. } => None,
+        }
+    }
+
+    /// None for a directory that has changed, since a dry run does not store its listing.
+    fn items(&self, items: &MapItems, scope: &Scope) -> Option<String> {
+        let request = ItemsRequest::new(items, |name| scope.get(name).cloned())?;
+        request.compute(&StoredItems(self.backend)).ok()
+    }
+
+    /// The outputs of a composite: a map builds lists, and otherwise the last frame wins.
+    fn merge(&self, composite: &Composite, results: &[ValueView]) -> Vec<OutputValue> {
+        let mut merged: BTreeMap<Arc<str>, (Vec<Value>, bool)> = BTreeMap::new();
+        for (index, result) in (0..).zip(results) {
+            result.for_each(&mut |name, rank, value| {
+                let (values, is_list) = merged.entry(name.clone()).or_default();
+                values.push(artifact::nest(name, value, &[index, rank]));
+                *is_list |= rank & 1 == 1;
+            });
+        }
+        if composite.is_map() {
+            for name in self.declared_returns(composite) {
+                merged.entry(name.into()).or_default().1 = true;
+            }
+            if let Some(allowance) = composite.allowance() {
+                merged.insert(allowance.failures_as.as_str().into(), (Vec::new(), true));
+            }
+        }
+        let output = |(key, (mut values, is_list)): (Arc<str>, (Vec<Value>, bool))| {
+            let value = if is_list && composite.is_map() {
+                let items: Vec<&str> = values.iter().map(Value::raw_json).collect();
+                Value::from_raw_json(format!("[{}]", items.join(", ")))
+            } else {
+                values.pop()?
+            };
+            let source = if is_list { OutputSource::File } else { OutputSource::Variable };
+            Some(OutputValue { key, value, source })
+        };
+        merged.into_iter().filter_map(output).collect()
+    }
+
+    /// The names in `returns` of all tasks inside a composite.
+    fn declared_returns(&self, composite: &Composite) -> BTreeSet<&str> {
+        let (mut names, mut sections) = (BTreeSet::new(), composite.sections());
+        while let Some(section) = sections.pop().map(|number| self.graph.section(number)) {
+            for node in section.nodes() {
+                match section.kind(node) {
+                    NodeKind::Task(task) => {
+                        names.extend(self.graph.task(task).returns.iter().map(|it| &*it.name));
+                    }
+                    NodeKind::Composite(it) => sections.extend(self.graph.composite(it).sections()),
+                    _ => {}
+                }
+            }
+        }
+        names
+    }
+
+    /// None if the task cannot be bound, and would fail.
+    fn trial(
+        &self,
+        frame: &Frame,
+        node: NodeNo,
+        task: &Arc<Task>,
+        scope: Scope,
+    ) -> Option<StartTrial> {
+        let bound = task.bind(&|name| scope.get(name).cloned()).ok()?;
+        let (scope, maps) = match bound.arguments {
+            Some(overlay) => (Scope { overlay, base: scope.only_artifacts() }, Arc::default()),
+            None => (scope, frame.maps.clone()),
+        };
+        let Submission { run, tag, context, .. } = self.submission;
+        let name = TrialName {
+            run: RunNo::default(),
+            run_id: run.clone(),
+            origin: Default::default(),
+            tag: tag.as_str().into(),
+            path: self.graph.path(frame.section, node, &frame.indices).into(),
+            node,
+            attempt: 1,
+            indices: frame.indices.as_slice().into(),
+            maps,
+            granted: LogIndex(0),
+        };
+        Some(StartTrial {
+            fence: Fence(0),
+            name,
+            task: bound.task,
+            scope,
+            kinds: self.kinds.clone(),
+            code_snapshot: context.code_snapshot,
+            preceding_steps: None,
+            project: self.project.clone(),
+            in_place_snapshot: context.in_place_snapshot,
+        })
+    }
+}
+
+fn join(a: &Outputs, b: &Outputs) -> Outputs {
+    Some(a.as_ref()?.join(b.as_ref()?))
 }

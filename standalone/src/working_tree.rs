@@ -103,6 +103,6 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
-        cache_forecast::cache_hits(&self.project, submission, graph)
+        cache_forecast::forecast(self, submission, graph)
     }
 }

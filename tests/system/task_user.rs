@@ -21,17 +21,6 @@ fn cluster_with_task_user(flags: &[&str], variables: &[(&str, &str)]) -> Cluster
 const IDENTITY: &str = "echo $(id -ru) $(id -u) $(id -rg) $(id -G) ${PRIVATE-none} ${SHARED-none}";
 
 #[test]
-fn python_packages_are_listed_as_the_task_user() {
-    let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
-    let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
-    install(&cluster, "python3", &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"));
-    assert_succeeds(&cluster, "steps: {a: {cache: true, command: 'python3 x.py'}}");
-    let identities = cluster.project.read("host/ran");
-    let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
-    assert!(!identities.is_empty() && identities.lines().all(is_nobody), "{identities}");
-}
-
-#[test]
 fn a_secret_program_runs_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
@@ -54,17 +43,15 @@ fn a_secret_cannot_be_read_from_the_process_of_the_worker() {
 }
 
 #[test]
-fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
+fn the_cache_lists_no_directory_that_the_task_user_cannot_read() {
     let cluster = cluster_with_task_user(&[], &[]);
-    let packages = "host/closed/lib/python3/site-packages";
-    fs::create_dir_all(cluster.project.path(packages)).expect("the directory is writable");
+    fs::create_dir_all(cluster.project.path("host/closed")).expect("the directory is writable");
+    let pipeline = "steps: {a: {cache: true, command: 'ls HOST/closed || true'}}";
+    assert_succeeds(&cluster, pipeline);
     set_mode(&cluster.project.path("host/closed"), 0o700);
-    cluster.project.write(&format!("{packages}/confidential.py"), "");
-    install(&cluster, "python3", "echo 3.12; echo HOST/closed/lib/python3/site-packages");
-    for command in ["python3 x.py", "HOST/closed/bin/python x.py || true"] {
-        assert_succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
-    }
-    // Cache keys are stored as JSON on the coordinator, and run logs name their changed parts.
+    cluster.project.write("host/closed/confidential", "");
+    assert_succeeds(&cluster, pipeline);
+    // Traces are stored on the coordinator, and run logs name the files that have changed.
     let mut grep = Command::new("grep");
     let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
     assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");

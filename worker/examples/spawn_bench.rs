@@ -224,6 +224,8 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         kinds: Arc::default(),
         code_snapshot: None,
         preceding_steps: None,
+        project: Arc::default(),
+        in_place_snapshot: None,
     }
 }
 

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use crate::eviction::Eviction;
 use crate::executor::process::{ExecutorConfig, TrialRunner};
 use crate::executor::{TrialReport, spawn_failure_outcome};
-use crate::stages::{StagedTrial, Stages, error_text, is_staging_failure};
+use crate::stages::{ExecutorLink, StagedTrial, Stages, error_text, is_staging_failure};
 use crate::trial_records::{OpenTrial, RecordedTrial};
 
 /// The delay before restarting a supervisor that exited during startup.
@@ -103,6 +103,11 @@ impl WorkerDriver {
         let cpu_millis = identity.cpu_millis;
         let listener = report_sender.clone().listener();
         let mut runner = TrialRunner::adopt_or_start(&config, cpu_millis, &stages, listener)?;
+        stages.link_executor(ExecutorLink {
+            inherited: config.inherited_variables(),
+            logs: Some(runner.logs().clone()),
+            has_terminal: config.terminal.is_some(),
+        });
         let mut agent = Agent::new(identity);
         let (leftovers, adopted) = (runner.take_leftovers(), runner.take_adopted());
         let crashed = if runner.follows_crash() {
@@ -278,6 +283,9 @@ impl WorkerDriver {
         while let Ok(mut reports) = self.reports.try_recv() {
             if let Some(eviction) = &self.eviction {
                 eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
+            }
+            if reports.iter().any(|report| !matches!(report, TrialReport::Started(_))) {
+                self.stages.note_process_end();
             }
             for report in reports {
                 if let TrialReport::NeedsPublishing(outcome) = report {

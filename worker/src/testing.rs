@@ -39,5 +39,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         kinds: Arc::default(),
         code_snapshot: None,
         preceding_steps: None,
+        project: Arc::default(),
+        in_place_snapshot: None,
     }
 }

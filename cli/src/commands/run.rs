@@ -172,13 +172,6 @@ fn dry_run(
     output: OutputFormat,
 ) -> CommandResult {
     let plan = session.service.plan_run(submission, use_cached)?;
-    if !plan.forecast_run_id.is_empty() {
-        session.notices().info(format!(
-            "compared with {}; a step also runs if its worker has different variables, secrets, \
-             packages or files",
-            plan.forecast_run_id
-        ));
-    }
     follow::report_plan(&plan, output)
 }
 

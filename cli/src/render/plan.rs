@@ -17,7 +17,9 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
     let names: Vec<&str> = plan.steps.iter().map(|step| step.path.as_str()).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
-        let total = plan.worker_count.filter(|_| step.action() == StepAction::Run);
+        let total = plan
+            .worker_count
+            .filter(|_| matches!(step.action(), StepAction::Run | StepAction::Unknown));
         let workers = total.map(|total| format!("  ({})", workers(step, total)));
         escaped(&format!("{name:width$}  {}{}", action(step), workers.unwrap_or_default()))
     });
@@ -30,6 +32,7 @@ pub fn json(plan: &RunPlan) -> Json {
         let action = match step.action() {
             StepAction::Reuse => "keep",
             StepAction::Skip => "skip",
+            StepAction::Unknown => "unknown",
             StepAction::Run | StepAction::Unspecified => "run",
         };
         let mut json = json!({
@@ -57,6 +60,10 @@ fn action(step: &PlannedStep) -> String {
         (StepAction::Skip, _) => "is skipped".to_owned(),
         (StepAction::Reuse, 0 | 1) => "keeps its result".to_owned(),
         (StepAction::Reuse, reused) => format!("keeps its {reused} results"),
+        (StepAction::Unknown, 0) => "unknown".to_owned(),
+        (StepAction::Unknown, reused) => {
+            format!("keeps {}, unknown for the other items", format_count(reused, "result"))
+        }
         (_, 0) => "runs".to_owned(),
         (_, reused) => {
             let (kept, rerun) =

@@ -217,6 +217,10 @@ pub struct StartTrial {
     pub code_snapshot: Option<Digest>,
     /// For steps that handle a failure or run at the end.
     pub preceding_steps: Option<Arc<PrecedingResults>>,
+    /// The stable name of the run's project. Empty unless the task is traced.
+    pub project: Arc<str>,
+    /// The project at the submission of a run in place.
+    pub in_place_snapshot: Option<Digest>,
 }
 
 /// The upstream results that are passed to a failure handler or a finalizer.

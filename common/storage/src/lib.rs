@@ -38,5 +38,5 @@ pub use inputs::fingerprints::{
 pub use inputs::references::{InputContext, InputReferences, decode_text, read_text_file};
 pub use inputs::upstream::{UpstreamArtifacts, writes_file};
 pub use item_catalog::StoredItems;
-pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
+pub use result_cache::{CacheEntry, CachedResult, ResultCache, Selector};
 pub use shared_store::{REUPLOAD_AFTER, SharedStore};

@@ -1,23 +1,115 @@
-//! The result cache: small JSON files, by key, that let later runs reuse the results of steps.
+//! The result cache: small files, by key, that lead to the traces of earlier attempts.
+//!
+//! An entry holds no result and keeps nothing alive. It is usable while its traces exist, and a
+//! damaged one is a cache miss.
 
-use std::fs;
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::ids::RunId;
-use serde::Deserialize;
+use bincode::{Decode, Encode};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::step_path::format_step_reference;
+use dagmar_common::time::WallTime;
 
-use crate::files::{AtomicFile, Durability};
+use crate::files::{self, AtomicFile, Durability};
+use crate::trace::{KeyPart, Salt};
 
 const DIRECTORY: &str = "results";
-const NAME_BYTES_MAX: usize = 100;
-/// The entry with the salt for hashing secrets. It belongs to no run.
-pub const SALT: &str = "salt";
+const SALT_FILE: &str = "salt";
+const VERSION: u16 = 1;
+/// An entry keeps this many of the newest results. A lookup may have to validate each.
+const RESULTS_MAX: usize = 8;
+/// An entry keeps this many of the newest selectors.
+const SELECTORS_MAX: usize = 16;
 
-/// Each entry records the run that produced it, and is removed with that run.
+/// What is stored under one key. Both lists start with the newest item.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct CacheEntry {
+    pub results: Vec<CachedResult>,
+    pub selectors: Vec<Selector>,
+}
+
+/// A successful attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CachedResult {
+    pub trace: Digest,
+    pub run: RunId,
+    /// The dot path of the step.
+    pub step: String,
+    pub started_at: WallTime,
+    /// The key of the entry with its selector, which must stay as long as this result.
+    pub selectors: Digest,
+}
+
+/// The parts of a key that are known only once a step has run, such as the parameters that a
+/// function has asked for. Sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Selector(pub Vec<KeyPart>);
+
+/// The entries in a directory.
 #[derive(Clone, Debug)]
 pub struct ResultCache {
     directory: PathBuf,
+}
+
+impl CacheEntry {
+    /// None if the bytes are damaged.
+    pub fn from_bytes(bytes: &[u8]) -> Option<CacheEntry> {
+        encoding::decode(envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?.1).ok()
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        encoding::encode_into(self, &mut body);
+        envelope::seal(EnvelopeKind::CacheEntry, VERSION, &body)
+    }
+
+    /// This entry, followed by as much of an older one as fits.
+    #[must_use]
+    pub fn before(mut self, mut older: CacheEntry) -> CacheEntry {
+        older.results.retain(|old| self.results.iter().all(|new| new.trace != old.trace));
+        older.selectors.retain(|old| !self.selectors.contains(old));
+        self.results.append(&mut older.results);
+        self.selectors.append(&mut older.selectors);
+        self.results.truncate(RESULTS_MAX);
+        self.selectors.truncate(SELECTORS_MAX);
+        self
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.results.is_empty() && self.selectors.is_empty()
+    }
+
+    /// Drops the results whose traces are gone, and the selectors that lead to no result. Returns
+    /// the entries to rewrite, and the empty ones to remove.
+    pub fn prune(
+        entries: BTreeMap<Digest, CacheEntry>,
+        has_trace: impl Fn(Digest) -> bool,
+    ) -> Vec<(Digest, CacheEntry)> {
+        let results = entries.values().flat_map(|entry| &entry.results);
+        let live = results.filter(|result| has_trace(result.trace));
+        let (traces, selectors): (HashSet<Digest>, HashSet<Digest>) =
+            live.map(|result| (result.trace, result.selectors)).unzip();
+        let prune = |(key, mut entry): (Digest, CacheEntry)| {
+            let count = entry.results.len();
+            entry.results.retain(|result| traces.contains(&result.trace));
+            entry.selectors.retain(|_| selectors.contains(&key));
+            (entry.results.len() < count || entry.is_empty()).then_some((key, entry))
+        };
+        entries.into_iter().filter_map(prune).collect()
+    }
+}
+
+impl CachedResult {
+    /// The step as users name it, such as `etl-7/load`.
+    pub fn reference(&self) -> String {
+        format_step_reference(&self.run, &self.step)
+    }
 }
 
 impl ResultCache {
@@ -26,66 +118,84 @@ impl ResultCache {
         ResultCache { directory: store.with_file_name(DIRECTORY) }
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.join(name)
+    /// A missing or damaged entry is empty.
+    pub fn read(&self, key: Digest) -> Result<CacheEntry, Error> {
+        let bytes = files::read_if_exists(&self.path(key))?;
+        Ok(bytes.and_then(|bytes| CacheEntry::from_bytes(&bytes)).unwrap_or_default())
     }
 
-    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        match fs::read(self.path(name)) {
-            Ok(text) => Ok(Some(text)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
+    /// Puts results and selectors in front of those that their entries have.
+    pub fn add(&self, additions: Vec<(Digest, CacheEntry)>) -> Result<(), Error> {
+        let _lock = self.lock()?;
+        additions
+            .into_iter()
+            .try_for_each(|(key, new)| self.write(key, &new.before(self.read(key)?)))
+    }
+
+    /// See [`CacheEntry::prune`].
+    pub fn prune(&self, has_trace: impl Fn(Digest) -> bool) -> Result<(), Error> {
+        if !self.directory.exists() {
+            return Ok(());
+        }
+        let _lock = self.lock()?;
+        let listed = fs::read_dir(&self.directory);
+        let listed = listed.map_err(|error| Error::storage("read", &self.directory, &error))?;
+        let keys = listed.flatten().filter_map(|it| Digest::from_hex(it.file_name().to_str()?));
+        let entries = keys.map(|key| Ok((key, self.read(key)?))).collect::<Result<_, Error>>()?;
+        let changed = CacheEntry::prune(entries, has_trace);
+        changed.iter().try_for_each(|(key, entry)| self.write(*key, entry))
+    }
+
+    /// The salt of this catalog; None if no step has been traced yet.
+    pub fn existing_salt(&self) -> Result<Option<Salt>, Error> {
+        let bytes = files::read_if_exists(&self.directory.join(SALT_FILE))?;
+        Ok(bytes.and_then(|bytes| bytes.try_into().ok()).map(Salt))
+    }
+
+    /// The salt of this catalog, which the first call creates.
+    pub fn salt(&self) -> Result<Salt, Error> {
+        if let Some(salt) = self.existing_salt()? {
+            return Ok(salt);
+        }
+        let _lock = self.lock()?;
+        if let Some(salt) = self.existing_salt()? {
+            return Ok(salt);
+        }
+        let (mut salt, path) = ([0; 32], self.directory.join(SALT_FILE));
+        getrandom::fill(&mut salt).map_err(|it| Error::new(Code::Internal, it.to_string()))?;
+        let written = AtomicFile::create_private(&path).and_then(|file| {
+            file.as_file().write_all(&salt)?;
+            file.commit(Durability::Full)
+        });
+        written.map(|_| Salt(salt)).map_err(|error| Error::storage("write", &path, &error))
+    }
+
+    fn path(&self, key: Digest) -> PathBuf {
+        self.directory.join(key.to_string())
+    }
+
+    fn write(&self, key: Digest, entry: &CacheEntry) -> Result<(), Error> {
+        if entry.is_empty() {
+            files::remove_if_exists(&self.path(key))
+        } else {
+            files::replace(&self.path(key), &entry.to_bytes())
         }
     }
 
-    /// Replaces an entry. For [`SALT`] the first write wins, so that concurrent writers agree.
-    pub fn write(&self, name: &str, text: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(&self.directory)?;
-        let path = self.path(name);
-        if name == SALT {
-            let file = AtomicFile::create(&path)?;
-            file.as_file().write_all(text)?;
-            // A power failure may have left an empty salt, which must be replaced.
-            let is_complete =
-                || fs::metadata(&path).is_ok_and(|metadata| metadata.len() == text.len() as u64);
-            if file.commit_new(Durability::None).is_ok() || is_complete() {
-                return Ok(());
+    /// Excludes other writers, in any process. Readers need no lock.
+    fn lock(&self) -> Result<File, Error> {
+        let lock = || -> io::Result<File> {
+            fs::create_dir_all(&self.directory)?;
+            let directory = File::open(&self.directory)?;
+            loop {
+                match directory.lock() {
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    locked => return locked.map(|()| directory),
+                }
             }
-        }
-        AtomicFile::write(&path, text, Durability::None).map(drop)
-    }
-
-    /// Removes the entries of these runs, and returns their names.
-    pub fn remove_runs(&self, is_removed: impl Fn(&RunId) -> bool) -> io::Result<Vec<String>> {
-        #[derive(Deserialize)]
-        struct EntryOwner {
-            run: String,
-        }
-        let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
         };
-        let mut removed = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            // Skips the temporary files of concurrent writes.
-            if !entry.file_name().to_str().is_some_and(is_valid_entry_name) {
-                continue;
-            }
-            let owner: Option<EntryOwner> = serde_json::from_slice(&fs::read(entry.path())?).ok();
-            if owner.is_none_or(|owner| is_removed(&RunId::new(&owner.run))) {
-                fs::remove_file(entry.path())?;
-                removed.push(entry.file_name().to_string_lossy().into_owned());
-            }
-        }
-        Ok(removed)
+        lock().map_err(|error| Error::storage("lock", &self.directory, &error))
     }
-}
-
-/// Validates an untrusted name, which becomes a file name.
-pub fn is_valid_entry_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain)
 }
 
 #[cfg(test)]
@@ -94,47 +204,78 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn entries_are_removed_with_their_run() {
+    const KEY: Digest = Digest([1; 32]);
+    const SELECTORS: Digest = Digest([2; 32]);
+
+    fn cache() -> (TempDir, ResultCache) {
         let dir = TempDir::new().unwrap();
         let cache = ResultCache::next_to(&dir.path().join("catalog"));
-        assert_eq!(cache.remove_runs(|_| true).unwrap(), [""; 0]);
-        for run in ["one", "two"] {
-            cache.write(run, format!("{{\"run\": \"{run}\"}}").as_bytes()).unwrap();
-        }
-        assert_eq!(cache.remove_runs(|run| run.as_str() == "one").unwrap(), ["one"]);
-        assert_eq!(cache.read("one").unwrap(), None);
-        assert!(cache.read("two").unwrap().is_some());
+        (dir, cache)
+    }
+
+    fn add(cache: &ResultCache, trace: u8) {
+        let result = CachedResult {
+            trace: Digest([trace; 32]),
+            run: RunId::new("run"),
+            step: "step".to_owned(),
+            started_at: WallTime(1),
+            selectors: SELECTORS,
+        };
+        let results = CacheEntry { results: vec![result], selectors: Vec::new() };
+        let selectors = CacheEntry { results: Vec::new(), selectors: vec![Selector::default()] };
+        cache.add(vec![(KEY, results), (SELECTORS, selectors)]).unwrap();
+    }
+
+    fn traces(cache: &ResultCache) -> Vec<u8> {
+        cache.read(KEY).unwrap().results.iter().map(|result| result.trace.0[0]).collect()
     }
 
     #[test]
-    fn concurrent_writers_agree_on_the_salt() {
-        for _ in 0..100 {
-            let dir = TempDir::new().unwrap();
-            let cache = ResultCache::next_to(&dir.path().join("catalog"));
-            let salts = std::thread::scope(|scope| {
-                let write = |salt: &'static str| {
-                    let cache = cache.clone();
-                    scope.spawn(move || {
-                        cache.write(SALT, salt.as_bytes()).unwrap();
-                        cache.read(SALT).unwrap()
-                    })
-                };
-                ["one", "two", "six"].map(write).map(|writer| writer.join().unwrap())
-            });
-            assert!(salts[0].is_some() && salts.iter().all(|salt| *salt == salts[0]), "{salts:?}");
-            assert_eq!(fs::read_dir(&cache.directory).unwrap().count(), 1);
-            fs::write(cache.path(SALT), "").unwrap();
-            cache.write(SALT, b"new").unwrap();
-            assert_eq!(cache.read(SALT).unwrap().unwrap(), b"new");
-        }
+    fn an_entry_keeps_the_newest_results_once() {
+        let (_dir, cache) = cache();
+        (0..10).chain([5]).for_each(|trace| add(&cache, trace));
+        assert_eq!(traces(&cache), [5, 9, 8, 7, 6, 4, 3, 2]);
+        assert_eq!(cache.read(SELECTORS).unwrap().selectors.len(), 1);
     }
 
     #[test]
-    fn names_cannot_escape_the_directory() {
-        assert!(is_valid_entry_name("latest-0af3"));
-        for bad in ["", "../x", "a/b", ".", "a.b", &"a".repeat(101)] {
-            assert!(!is_valid_entry_name(bad), "{bad}");
+    fn concurrent_writers_lose_nothing_and_agree_on_the_salt() {
+        let (_dir, cache) = cache();
+        let salts = std::thread::scope(|scope| {
+            let cache = &cache;
+            let write = |trace| {
+                scope.spawn(move || {
+                    add(cache, trace);
+                    cache.salt().unwrap().0
+                })
+            };
+            [0, 1, 2, 3, 4, 5].map(write).map(|writer| writer.join().unwrap())
+        });
+        assert_eq!(traces(&cache).len(), 6);
+        assert_eq!(salts, [cache.existing_salt().unwrap().unwrap().0; 6]);
+    }
+
+    #[test]
+    fn selectors_stay_until_their_last_trace_is_gone() {
+        let (_dir, cache) = cache();
+        [1, 2].into_iter().for_each(|trace| add(&cache, trace));
+        cache.prune(|trace| trace.0[0] == 1).unwrap();
+        assert_eq!(traces(&cache), [1]);
+        assert!(cache.path(SELECTORS).exists());
+        cache.prune(|_| false).unwrap();
+        assert_eq!(fs::read_dir(&cache.directory).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn every_flipped_byte_empties_an_entry() {
+        let (_dir, cache) = cache();
+        add(&cache, 1);
+        let intact = fs::read(cache.path(KEY)).unwrap();
+        for index in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[index] ^= 1;
+            fs::write(cache.path(KEY), bytes).unwrap();
+            assert!(cache.read(KEY).unwrap().is_empty(), "byte {index}");
         }
     }
 }

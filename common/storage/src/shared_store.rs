@@ -481,6 +481,14 @@ impl SharedStore {
         read.await.map(Vec::from).map_err(|error| self.error("reading", &error))
     }
 
+    pub async fn get_bytes_if_exists(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        match async { self.store.get(&self.file_key(name)).await?.bytes().await }.await {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(StoreError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.error("reading", &error)),
+        }
+    }
+
     /// A missing file is ignored.
     pub async fn remove_file(&self, name: &str) -> Result<(), Error> {
         self.delete(&self.file_key(name)).await

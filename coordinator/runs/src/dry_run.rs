@@ -1,31 +1,72 @@
 //! `run --dry-run`: which steps of a submission would run, why, and on which workers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::RunId;
 use dagmar_common::large_value;
-use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::record::Submission;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, to_dot_path};
-use dagmar_common::value::Value;
 use dagmar_compiler::{ConditionBindings, ConditionEvaluator};
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
 
 use crate::retry::plan::{Listing, describe};
-use crate::steps::for_each_step;
 use crate::{RunBackend, use_cached};
 
-/// For tasks with `cache: true`, by path: why they will run. No reason means a cache hit, and a
-/// task that is absent cannot be predicted.
-pub type CacheForecast = BTreeMap<String, Vec<String>>;
+/// The predictions for tasks with `cache: true`, by path with `*` for every item. Nothing is known
+/// about a task that is absent.
+pub type CacheForecast = BTreeMap<String, StepForecast>;
 
-const UNLESS_CACHED: &str = "unless there is a cache hit";
+/// What the instances of one task would do.
+#[derive(Debug, Default)]
+pub struct StepForecast {
+    pub hits: u64,
+    misses: u64,
+    unknown: u64,
+    /// Those of the first miss.
+    reasons: Vec<String>,
+    /// Why the first unknown instance could not be looked up, if its turn had come.
+    obstacle: Option<String>,
+}
+
+const UNKNOWN_LOCALLY: &str = "its inputs are not known before the run";
+const UNKNOWN_ON_CLUSTER: &str = "only a worker can look up the cache";
 const LISTED_WORKERS_MAX: usize = 100;
+
+impl StepForecast {
+    pub fn add_miss(&mut self, reasons: Vec<String>) {
+        if self.misses == 0 {
+            self.reasons = reasons;
+        }
+        self.misses += 1;
+    }
+
+    pub fn add_unknown(&mut self, obstacle: Option<String>) {
+        self.unknown += 1;
+        self.obstacle = self.obstacle.take().or(obstacle);
+    }
+
+    fn into_plan(self, default_obstacle: &str) -> v1::PlannedStep {
+        let StepForecast { hits, misses, unknown, reasons, obstacle } = self;
+        let (action, rerun_count, reasons) = if misses > 0 {
+            (StepAction::Run, misses, reasons)
+        } else if unknown > 0 || hits == 0 {
+            let obstacle = obstacle.unwrap_or_else(|| default_obstacle.to_owned());
+            (StepAction::Unknown, 0, vec![obstacle])
+        } else {
+            (StepAction::Reuse, 0, Vec::new())
+        };
+        v1::PlannedStep {
+            action: action.into(),
+            reused_count: hits,
+            rerun_count,
+            reasons,
+            ..Default::default()
+        }
+    }
+}
 
 pub(crate) fn plan(
     backend: &impl RunBackend,
@@ -35,7 +76,7 @@ pub(crate) fn plan(
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
         Some(source) => describe(&use_cached::plan(backend, submission, source)?.1, Listing::All),
-        None => plan_from_cache(backend, submission, &graph)?,
+        None => plan_from_cache(backend, submission, &graph),
     };
     let mut skipped = skipped_steps(submission, &graph);
     for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
@@ -54,87 +95,23 @@ fn plan_from_cache(
     backend: &impl RunBackend,
     submission: &Submission,
     graph: &Graph,
-) -> Result<v1::RunPlan, Error> {
-    let mut plan = v1::RunPlan::default();
-    let mut forecast = CacheForecast::new();
-    if graph.tasks.iter().any(|task| task.cache.is_some()) {
-        if let Some(tree) = backend.working_tree() {
-            forecast = tree.forecast_cache(submission, graph);
-        } else if let Some((run, predicted)) = forecast_from_last_run(backend, submission, graph)? {
-            (plan.forecast_run_id, forecast) = (run.to_string(), predicted);
-        }
-    }
+) -> v1::RunPlan {
+    let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
+    let (mut forecast, obstacle) = match backend.working_tree().filter(|_| has_cache) {
+        Some(tree) => (tree.forecast_cache(submission, graph), UNKNOWN_LOCALLY),
+        // The variables and the files of a worker decide.
+        None => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
+    };
     let step = |(path, task): (String, &Task)| {
-        let (action, reasons) = match forecast.remove(&path) {
-            Some(reasons) if reasons.is_empty() => (StepAction::Reuse, reasons),
-            Some(reasons) => (StepAction::Run, reasons),
-            None => (
-                StepAction::Run,
-                Vec::from_iter(task.cache.is_some().then(|| UNLESS_CACHED.to_owned())),
-            ),
+        let step = match task.cache {
+            Some(_) => forecast.remove(&path).unwrap_or_default().into_plan(obstacle),
+            None => v1::PlannedStep { action: StepAction::Run.into(), ..Default::default() },
         };
-        let reused_count = (action == StepAction::Reuse).into();
-        let path = format_step_path(&path);
-        v1::PlannedStep { path, action: action.into(), reused_count, reasons, ..Default::default() }
+        v1::PlannedStep { path: format_step_path(&path), ..step }
     };
     let mut steps = graph.steps();
-    plan.steps = steps.by_ref().take(Listing::All.limit()).map(step).collect();
-    plan.omitted_step_count = steps.count() as u64;
-    Ok(plan)
-}
-
-/// On a cluster only workers can look up the cache, because their environment is part of the key.
-/// So this compares the submission with the last run of its pipeline.
-fn forecast_from_last_run(
-    backend: &impl RunBackend,
-    submission: &Submission,
-    graph: &Graph,
-) -> Result<Option<(RunId, CacheForecast)>, Error> {
-    if submission.context.code_snapshot.is_none() {
-        return Ok(None);
-    }
-    let (runs, pipeline) = (backend.summaries()?, submission.context.pipeline());
-    let Some(last) =
-        runs.iter().rfind(|run| run.ended_at.is_some() && run.is_of_pipeline(pipeline))
-    else {
-        return Ok(None);
-    };
-    let (archive, plan) = use_cached::plan(backend, submission, &last.run_id)?;
-    let uncached = uncached_steps(archive.entries(), &runs)?;
-    let running =
-        graph.steps().filter(|(path, task)| task.cache.is_none() || uncached.contains(path));
-    let running: BTreeSet<String> = running.map(|(path, _)| path).collect();
-    let mut forecast = CacheForecast::new();
-    for mut task in plan.tasks().filter(|task| !running.contains(&task.path)) {
-        if !running.iter().any(|other| graph.precedes(other, &task.path)) {
-            task.reasons.extend((!task.reasons.is_empty()).then(|| UNLESS_CACHED.to_owned()));
-            forecast.insert(task.path, task.reasons);
-        }
-    }
-    Ok(Some((last.run_id.clone(), forecast)))
-}
-
-/// The steps of a run that left no cache entry, or that hit one of a run that has been removed.
-fn uncached_steps(entries: RunLogEntries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Error> {
-    let exists = |entry: &Value| {
-        let entry = entry.to_json();
-        let from = entry["from"].as_str().and_then(|from| from.split('/').next());
-        from.is_none_or(|from| runs.iter().rev().any(|run| run.run_id.as_str() == from))
-    };
-    let mut uncached = BTreeSet::new();
-    for_each_step(entries, |step| {
-        // A step without attempts got its result from `--use-cached`.
-        if step.attempts.is_empty()
-            || !step
-                .outputs
-                .iter()
-                .any(|(name, entry)| OutputKind::CacheStatus.matches(name) && exists(entry))
-        {
-            uncached.insert(wildcard_path(&step.path));
-        }
-        Ok(())
-    })?;
-    Ok(uncached)
+    let listed = steps.by_ref().take(Listing::All.limit()).map(step).collect();
+    v1::RunPlan { steps: listed, omitted_step_count: steps.count() as u64, ..Default::default() }
 }
 
 /// The parameters that the first steps of a run see.

@@ -147,6 +147,7 @@ impl Retention for ClusterBackend {
         if deleted.is_empty() {
             return Ok(());
         }
+        self.blobs.prune_cache()?;
         let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
         self.output.tombstones.add(&Tombstone { attempts, blobs, since: clock::wall() })
     }
@@ -191,7 +192,6 @@ impl ClusterBackend {
         let expired = retention::expire(&self.history, &self.output, &live, horizon)?;
         if !expired.is_empty() {
             self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.delete_from_store(&expired))?;
-            self.blobs.remove_cached_results(&expired)?;
             self.blobs.remove_checkpoints(&expired)?;
         }
         Ok(expired.len())
@@ -221,7 +221,7 @@ impl ClusterBackend {
         self.output.redact(&footprint.attempts, clock::system(since))?;
         let (attempts, deleted) = (footprint.attempts, deleted.iter().copied().collect());
         self.output.tombstones.add(&Tombstone { attempts, blobs: deleted, since })?;
-        self.blobs.remove_cached_results(runs)?;
+        self.blobs.prune_cache()?;
         self.blobs.remove_checkpoints(runs)?;
         Ok(self.live.handle.compact_log()?)
     }

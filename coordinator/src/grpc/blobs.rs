@@ -3,11 +3,11 @@
 //! Without a shared store the coordinator's own directory has all blobs. With one, the directory is
 //! a cache for hosts that cannot use the store themselves.
 
+mod cache_entries;
 mod checkpoint_files;
 mod deletion_lock;
 mod partial_blobs;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_integrations::sinks::BlobLocator;
@@ -24,9 +24,7 @@ use dagmar_proto::convert::{
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
-use dagmar_storage::{
-    BLOB_RETENTION, BlobSource, BlobStore, ResultCache, SharedStore, files, is_valid_entry_name,
-};
+use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, CacheEntry, SharedStore, files};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
@@ -38,9 +36,7 @@ use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::free_space;
 use crate::grpc::checkpoints;
-
-/// The shared store's directory of cached results.
-const RESULTS_DIR: &str = "results";
+use crate::raft::handle::DriverHandle;
 
 /// A store that all hosts of the cluster use.
 #[derive(Clone, Debug)]
@@ -60,6 +56,8 @@ pub struct ClusterBlobs {
     /// For callers on other threads.
     runtime: Handle,
     deletion_lock: Arc<deletion_lock::DeletionLock>,
+    /// Knows who holds which lease. Set for the instance that serves requests.
+    driver: Option<DriverHandle>,
 }
 
 impl ClusterBlobs {
@@ -80,11 +78,12 @@ impl ClusterBlobs {
             shared,
             runtime: runtime.clone(),
             deletion_lock: Arc::default(),
+            driver: None,
         })
     }
 
-    pub fn server(self) -> BlobServiceServer<ClusterBlobs> {
-        BlobServiceServer::new(self)
+    pub fn server(self, driver: DriverHandle) -> BlobServiceServer<ClusterBlobs> {
+        BlobServiceServer::new(ClusterBlobs { driver: Some(driver), ..self })
     }
 
     /// Locates the files of blobs. Call it outside the async runtime.
@@ -178,46 +177,9 @@ impl ClusterBlobs {
         if self.shared.is_some() { self.store.remove(blobs) } else { Ok(()) }
     }
 
-    /// Removes the cached results of these runs. Call it outside the async runtime.
-    pub fn remove_cached_results(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-        let cache = self.result_cache();
-        let to_error = |error| Error::storage("clean up", &cache.path(""), &error);
-        let Some(store) = self.shared_store() else {
-            return cache.remove_runs(|run| runs.contains(run)).map(drop).map_err(to_error);
-        };
-        self.runtime.block_on(async {
-            // Other coordinators may have written some.
-            for name in store.list_after(RESULTS_DIR, "").await? {
-                if cache.read(&name).map_err(to_error)?.is_none() {
-                    self.fetch_cache_entry(store, &name).await;
-                }
-            }
-            for name in cache.remove_runs(|run| runs.contains(run)).map_err(to_error)? {
-                store.remove_file(&format!("{RESULTS_DIR}/{name}")).await?;
-            }
-            Ok(())
-        })
-    }
-
-    fn result_cache(&self) -> ResultCache {
-        ResultCache::next_to(self.store.root())
-    }
-
     /// The shared store, if other coordinators use it, too.
     fn shared_store(&self) -> Option<&SharedStore> {
         self.shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private())
-    }
-
-    /// Fetches a cache entry from the shared store. An unreadable entry is a cache miss: the local
-    /// copy is dropped, since another coordinator may have removed its run.
-    async fn fetch_cache_entry(&self, store: &SharedStore, name: &str) {
-        let (path, cache) = (self.result_cache().path(name), self.result_cache());
-        let created = std::fs::create_dir_all(cache.path(""));
-        let fetched = store.get_file(&format!("{RESULTS_DIR}/{name}"), &path).await;
-        if let (Ok(()), Err(error)) = (created, fetched) {
-            tracing::debug!("cannot fetch cache entry {name}: {error}");
-            let _ = std::fs::remove_file(path);
-        }
     }
 
     /// Passes received blobs on to the shared store.
@@ -377,40 +339,37 @@ impl BlobService for ClusterBlobs {
         Ok(Response::new(v1::PutCheckpointResponse {}))
     }
 
-    async fn put_cache_entry(
+    async fn put_cache_entries(
         &self,
-        request: Request<v1::PutCacheEntryRequest>,
-    ) -> Result<Response<v1::PutCacheEntryResponse>, Status> {
-        let v1::PutCacheEntryRequest { key: name, entry } = request.into_inner();
-        check_entry_name(&name)?;
-        let cache = self.result_cache();
-        let file = (format!("{RESULTS_DIR}/{name}"), cache.path(&name));
-        let write = move |_: &BlobStore| {
-            let written = cache.write(&name, &entry);
-            written.map_err(|error| Error::storage("write", &cache.path(&name), &error))
-        };
-        blocking(&self.store, write).await?;
-        if let Some(store) = self.shared_store() {
-            store.put_files(&[file]).await.map_err(|error| to_status(&error))?;
+        request: Request<v1::PutCacheEntriesRequest>,
+    ) -> Result<Response<v1::PutCacheEntriesResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let v1::PutCacheEntriesRequest { fence, entries } = request.into_inner();
+        let mut parsed = Vec::new();
+        for v1::KeyedCacheEntry { key, entry } in entries {
+            let entry = CacheEntry::from_bytes(&entry).ok_or(MalformedMessage("cache entry"));
+            parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
-        Ok(Response::new(v1::PutCacheEntryResponse {}))
+        self.check_lease(&caller, Fence(fence)).map_err(|error| to_status(&error))?;
+        self.add_cache_entries(parsed).await.map_err(status_with_host)?;
+        Ok(Response::new(v1::PutCacheEntriesResponse {}))
     }
 
     async fn get_cache_entry(
         &self,
         request: Request<v1::GetCacheEntryRequest>,
     ) -> Result<Response<v1::GetCacheEntryResponse>, Status> {
-        let name = request.into_inner().key;
-        check_entry_name(&name)?;
-        if let Some(store) = self.shared_store() {
-            self.fetch_cache_entry(store, &name).await;
-        }
-        let cache = self.result_cache();
-        let read = move |_: &BlobStore| {
-            let read = cache.read(&name);
-            read.map_err(|error| Error::storage("read", &cache.path(&name), &error))
-        };
-        Ok(Response::new(v1::GetCacheEntryResponse { entry: blocking(&self.store, read).await? }))
+        let key = parse_digest(&request.into_inner().key)?;
+        let entry = self.cache_entry(key).await.map_err(status_with_host)?;
+        Ok(Response::new(v1::GetCacheEntryResponse { entry: entry.to_bytes() }))
+    }
+
+    async fn get_cache_salt(
+        &self,
+        _: Request<v1::GetCacheSaltRequest>,
+    ) -> Result<Response<v1::GetCacheSaltResponse>, Status> {
+        let salt = self.cache_salt().await.map_err(status_with_host)?;
+        Ok(Response::new(v1::GetCacheSaltResponse { salt: salt.0.to_vec() }))
     }
 
     async fn get_checkpoint(
@@ -422,10 +381,6 @@ impl BlobService for ClusterBlobs {
         let digest = checkpoint.map_or_else(Vec::new, |(_, listing)| listing.0.to_vec());
         Ok(Response::new(v1::GetCheckpointResponse { digest }))
     }
-}
-
-fn check_entry_name(name: &str) -> Result<(), Status> {
-    if is_valid_entry_name(name) { Ok(()) } else { Err(malformed_status(MalformedMessage("key"))) }
 }
 
 fn parse_digest(bytes: &[u8]) -> Result<Digest, Status> {

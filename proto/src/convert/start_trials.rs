@@ -60,6 +60,10 @@ impl StartEncoder {
                 grant_index: granted.0,
                 lists: maps.iter().map(|map| map.lists.join(NAME_SEPARATOR)).collect(),
                 code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
+                project: start.project.to_string(),
+                in_place_snapshot: start
+                    .in_place_snapshot
+                    .map_or_else(Vec::new, |it| it.0.to_vec()),
                 preceding_steps: start.preceding_steps.as_deref().map(|preceding| PrecedingSteps {
                     state: preceding.state.to_string(),
                     failures_json: preceding.failures.to_string(),
@@ -208,10 +212,7 @@ impl StartDecoder {
         let split = |names: String| names.split_terminator(NAME_SEPARATOR).map(Arc::from).collect();
         let maps =
             names.map(|(lists, items)| MapNames { lists: split(lists), items: split(items) });
-        let code = match &*trial.code_snapshot {
-            [] => None,
-            bytes => Some(digest(bytes)?),
-        };
+        let snapshot = |bytes: &[u8]| (!bytes.is_empty()).then(|| digest(bytes)).transpose();
         Ok(StartTrial {
             fence: Fence(trial.fence),
             name: TrialName {
@@ -229,7 +230,9 @@ impl StartDecoder {
             task,
             scope: self.scope(required(trial.scope, "scope")?)?,
             kinds,
-            code_snapshot: code,
+            code_snapshot: snapshot(&trial.code_snapshot)?,
+            project: if trial.project.is_empty() { Arc::default() } else { trial.project.into() },
+            in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
             preceding_steps: trial.preceding_steps.map(|preceding| {
                 let (state, failures) = (preceding.state.into(), preceding.failures_json.into());
                 Arc::new(PrecedingResults { state, failures })

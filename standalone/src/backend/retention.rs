@@ -48,9 +48,11 @@ impl StandaloneBackend {
         self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// They are copies of files that may just have been deleted.
-    fn remove_spare_inputs(&self) {
+    /// Removes the spare inputs and the cache entries that deleted blobs may have left.
+    fn remove_derived_files(&self) -> Result<(), Error> {
         let _ = std::fs::remove_dir_all(spare_inputs_dir(&self.project.catalog()));
+        let Some(store) = self.existing_catalog()? else { return Ok(()) };
+        ResultCache::next_to(store.root()).prune(|trace| store.contains(trace))
     }
 
     fn existing_catalog(&self) -> Result<Option<&BlobStore>, Error> {
@@ -185,14 +187,10 @@ impl Retention for StandaloneBackend {
         _deleted: &[Digest],
     ) -> Result<(), Error> {
         runs.iter().for_each(|run| live_directory::remove_checkpoints(&self.project, run));
-        self.remove_spare_inputs();
-        let cache = ResultCache::next_to(&self.project.catalog());
-        let removed = cache.remove_runs(|run| runs.contains(run)).map(drop);
-        removed.map_err(|error| Error::storage("clean up", &cache.path(""), &error))
+        self.remove_derived_files()
     }
 
     fn finish_collection(&self, _deleted: &[Digest]) -> Result<(), Error> {
-        self.remove_spare_inputs();
-        Ok(())
+        self.remove_derived_files()
     }
 }

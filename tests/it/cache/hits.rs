@@ -1,135 +1,141 @@
-//! Step caching with `cache: true`.
+//! Step caching with `cache: true`: entries, retries, clusters and dry runs.
+
+use std::collections::HashSet;
 
 use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::TestProject;
 
-const STEPS: &str = "
-parameters: {n: 1}
+/// Returns a value that differs each time the step really runs. The cache does not see `/proc`.
+pub const TOKEN: &str = "echo token=t$(cat /proc/sys/kernel/random/uuid) >> $DAGMAR_OUTPUT";
+
+/// A function that runs the pipeline, and returns whether the step with [`TOKEN`] was executed.
+/// The runs are named `r1`, `r2` and so on.
+pub fn executes(project: &TestProject) -> impl FnMut(&[&str]) -> bool {
+    let (mut tokens, mut count) = (HashSet::new(), 0);
+    move |flags| {
+        count += 1;
+        let name = format!("r{count}");
+        let run = project.dagmar(&[&["run", "--run-id", &name][..], flags].concat());
+        assert_eq!(run.code, Some(0), "{}", run.err);
+        let record = project.run_log(&name).expect("the run has a log");
+        tokens.insert(record["parameters"]["token"].as_str().expect("it has a token").to_owned())
+    }
+}
+
+fn steps() -> String {
+    format!(
+        "
+parameters: {{n: 1}}
 steps:
   clean:
     cache: true
-    command: |
-      echo ran >> ran
-      sort -u raw.txt > clean.txt
-      echo lines=$(wc -l < clean.txt) >> $DAGMAR_OUTPUT
-    catalog: {put: [clean.txt]}
-  count: {needs: [clean], command: 'cat clean.txt; echo $lines'}
-";
-
-/// Runs the pipeline, and returns how often the first step has run by now.
-fn run(project: &TestProject, name: &str, flags: &[&str]) -> usize {
-    let run = project.dagmar(&[&["run", "--run-id", name][..], flags].concat());
-    assert_eq!(run.code, Some(0), "{}", run.err);
-    project.read("ran").lines().count()
+    command: '{TOKEN}; sort -u raw.txt > clean.txt; echo cleaned'
+    catalog: {{put: [clean.txt]}}
+  tell: {{needs: [clean], command: 'cat clean.txt; echo $token', catalog: {{get: [clean.txt]}}}}
+"
+    )
 }
 
 #[test]
 fn a_step_runs_again_only_after_a_change() {
-    let project = TestProject::with(STEPS);
-    let why = |run: &str| project.dagmar(&["why", "--cache", &format!("{run}/clean")]).out;
+    let project = TestProject::with(&steps());
+    let (mut executes, plan) = (executes(&project), || project.dagmar(&["run", "--dry-run"]).out);
     project.write("raw.txt", "b\na\nb\n");
-    let first = run(&project, "r1", &[]);
-    assert_eq!(
-        (first, &*why("r1")),
-        (1, "r1/clean  cache miss: no earlier run has a result for this step\n")
-    );
-
+    assert_eq!(plan(), "clean  runs: no earlier run has a result for this step\ntell   runs\n");
+    assert!(executes(&[]));
     project.remove("clean.txt");
-    assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "clean  keeps its result\ncount  runs\n");
-    assert_eq!(run(&project, "r2", &[]), 1);
-    assert_eq!(why("r2"), "r2/clean  cache hit: reused the result of r1/clean\n");
-    assert_eq!(project.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is restored");
+    assert_eq!(plan(), "clean  keeps its result\ntell   runs\n");
+    assert!(!executes(&[]));
+    assert!(project.dagmar(&["logs", "r2/clean"]).out.contains("cleaned\n"));
 
     project.write("raw.txt", "c\n");
-    assert_eq!(
-        project.dagmar(&["run", "--dry-run"]).out,
-        "clean  runs: file raw.txt changed\ncount  runs\n"
-    );
-    assert_eq!(run(&project, "r4", &[]), 2);
-    let expected = "r4/clean  cache miss: inputs changed since r1/clean\n  file raw.txt\n";
-    assert_eq!(why("r4"), expected);
-    assert_eq!(run(&project, "r5", &["-p", "n=2"]), 3);
-    assert!(why("r5").ends_with("since r4/clean\n  parameter n\n"), "{}", why("r5"));
+    assert_eq!(plan(), "clean  runs: raw.txt changed\ntell   runs\n");
+    assert!(executes(&[]) && executes(&["-p", "n=2"]));
+    let why = project.dagmar(&["why", "--cache", "r4/clean"]).out;
+    assert!(why.contains("r3/clean") && why.contains("parameter n changed"), "{why}");
+}
 
-    assert_eq!(project.dagmar(&["rm", "r5"]).code, Some(0));
-    assert_eq!(run(&project, "r6", &["-p", "n=2"]), 4, "the result went with its run");
+#[test]
+fn a_result_stays_while_a_run_names_its_trace() {
+    let project = TestProject::with(&steps());
+    project.write("raw.txt", "a\n");
+    let mut executes = executes(&project);
+    assert!(executes(&[]) && !executes(&[]));
+    assert_eq!(project.dagmar(&["rm", "r1"]).code, Some(0));
+    assert!(!executes(&[]), "the hit in r2 has kept it");
+    assert_eq!(project.dagmar(&["rm", "r2", "r3"]).code, Some(0));
+    assert_eq!(project.list(".dagmar/results"), ["salt"]);
+    assert!(executes(&[]));
 }
 
 #[test]
 fn a_plan_follows_cache_hits_down_the_graph() {
-    let steps = STEPS.replace("count: {", "count: {cache: true, ").replace("echo ran", "echo x");
+    let steps = steps().replace("tell: {", "tell: {cache: true, ");
     let project = TestProject::with(&steps);
-    for (name, text) in [("r1", "a\n"), ("r2", "b\nc\n")] {
+    for text in ["a\n", "b\nc\n"] {
         project.write("raw.txt", text);
-        run(&project, name, &[]);
+        assert_eq!(project.dagmar(&["run"]).code, Some(0));
     }
     let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "a\n");
-    assert_eq!(plan(), "clean  keeps its result\ncount  keeps its result\n", "those of r1");
+    assert_eq!(plan(), "clean  keeps its result\ntell   keeps its result\n", "those of the first");
     project.write("raw.txt", "new\n");
-    assert!(plan().contains("count  runs: unless there is a cache hit"), "{}", plan());
+    assert!(plan().contains("tell   unknown: "), "{}", plan());
     project.write("raw.txt", "b\nc\n");
     project.remove("clean.txt");
-    project.write("pipeline.yaml", &steps.replace("cat ", "sort "));
-    assert_eq!(plan(), "clean  keeps its result\ncount  runs: command changed\n");
+    project.write("pipeline.yaml", &steps.replace("cat clean", "sort clean"));
+    assert_eq!(plan(), "clean  keeps its result\ntell   runs: the step's `command` changed\n");
 }
 
 #[test]
-fn files_outside_of_the_project_and_the_executable_bit_count() {
-    let other = TestProject::new();
-    let (relative, absolute) = (other.sibling_path("a.txt"), other.path("b.txt"));
-    let command =
-        format!("echo ran >> ran; cat {relative} {}; [ -x tool ] || echo no", absolute.display());
-    let project =
-        TestProject::with(&format!("steps: {{one: {{cache: true, command: '{command}'}}}}"));
-    ["a.txt", "b.txt"].iter().for_each(|name| other.write(name, "1"));
-    project.write("tool", "1");
-    assert_eq!((run(&project, "r1", &[]), run(&project, "r2", &[])), (1, 1));
-    other.write("a.txt", "2");
-    assert_eq!((run(&project, "r3", &[]), run(&project, "r4", &[])), (2, 2));
-    other.write("b.txt", "2");
-    assert_eq!((run(&project, "r5", &[]), run(&project, "r6", &[])), (3, 3));
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(project.path("tool"), mode).expect("the file exists");
-    assert_eq!((run(&project, "r7", &[]), run(&project, "r8", &[])), (4, 4));
-}
-
-#[test]
-fn objects_declared_outputs_and_item_positions_affect_the_cache() {
-    let steps = "
-parameters: {same: [a, a]}
+fn items_are_found_by_value_and_a_plan_follows_their_results() {
+    let project = TestProject::with(&format!(
+        "
+parameters: {{all: [a, b]}}
 steps:
-  make: {command_type: python, command: steps.make, returns: [{name: all, kind: object}]}
-  take: {needs: [make], cache: true, command_type: python, command: steps.take, returns: [x]}
-  two: {cache: true, command: 'v=1; w=2', returns: [w]}
   each:
     type: map
-    iterate_on: same
+    iterate_on: all
     iterate_as: one
-    max_parallel: 1
-    branch: {steps: {tell: {cache: true, command: 'echo at=$DAGMAR_ITEM >> $DAGMAR_OUTPUT'}}}
-";
-    let project = TestProject::with(steps);
-    let make = "import os\ndef make(): return {os.getpid()}\n";
-    project.write("steps.py", &format!("{make}def take(all): return list(all)[0]\n"));
-    let values = |name: &str| {
-        run(&project, name, &[]);
-        project.run_log(name).expect("the run has a log")["parameters"].clone()
+    branch: {{steps: {{s: {{cache: true, command: '{TOKEN}'}}}}}}
+  last: {{needs: [each], cache: true, command: 'echo $token'}}
+"
+    ));
+    let tokens = |name: &str, flags: &[&str]| {
+        let run = project.dagmar(&[&["run", "--run-id", name][..], flags].concat());
+        assert_eq!(run.code, Some(0), "{}", run.err);
+        project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
-    let first = values("r1");
-    assert_eq!(first["at"], serde_json::json!([0, 1]));
-    project.write("pipeline.yaml", &steps.replace("[w]", "[v]"));
-    let second = values("r2");
-    assert_ne!(first["x"], second["x"]);
-    assert_eq!(second["v"], 1);
+    let (first, longer) = (tokens("r1", &[]), r#"all=["c", "a", "b"]"#);
+    let plan = project.dagmar(&["run", "--dry-run"]).out;
+    assert!(plan.contains("keeps its 2 results") && plan.contains("keeps its result"), "{plan}");
+    let plan = project.dagmar(&["run", "--dry-run", "-p", longer]).out;
+    assert!(
+        plan.contains("keeps 2 results, runs for 1 item") && plan.contains("unknown"),
+        "{plan}"
+    );
+    let second = tokens("r2", &["-p", longer]);
+    assert_eq!((&second[1], &second[2]), (&first[0], &first[1]));
+    assert_ne!(second[0], first[0]);
 }
 
 #[test]
 fn a_retry_bypasses_the_cache() {
-    let project = TestProject::with("steps:\n  s: {cache: true, command: echo ran >> ran}\n");
+    let project = TestProject::with(&format!("steps: {{s: {{cache: true, command: '{TOKEN}'}}}}"));
+    let token = || project.run_log("r").expect("the run has a log")["parameters"]["token"].clone();
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let first = token();
     assert_eq!(project.dagmar(&["retry", "r", "--step", "s"]).code, Some(0));
-    assert_eq!(project.read("ran"), "ran\nran\n");
+    assert_ne!(token(), first);
+}
+
+#[test]
+fn a_path_in_the_scratch_directory_is_not_cached() {
+    let command = format!("{TOKEN}; echo at=$DAGMAR_SCRATCH/x >> $DAGMAR_OUTPUT");
+    let project =
+        TestProject::with(&format!("steps: {{s: {{cache: true, command: '{command}'}}}}"));
+    let mut executes = executes(&project);
+    assert!(executes(&[]) && executes(&[]));
 }
 
 #[test]
@@ -141,126 +147,54 @@ fn a_cluster_caches_results_and_detects_changes_on_workers() {
     {
         check_cluster(settings);
     }
-    assert!(project.path("results").is_dir(), "other coordinators find them, too");
+    assert!(project.list("results").len() > 1, "other coordinators find them, too");
 }
 
 fn check_cluster(settings: ClusterSettings) {
-    let project = TestProject::with(
-        "
-steps:
-  clean:
-    cache: true
-    command: 'sort raw.txt > clean.txt; echo stage $TZ; echo rows=2 >> $DAGMAR_OUTPUT'
-    catalog: {put: [clean.txt]}
-  tell: {needs: [clean], command: 'cat clean.txt; echo $rows', catalog: {get: [clean.txt]}}
-",
-    );
-    let mut cluster = Cluster::with_settings(project, settings);
-    cluster.project.write("raw.txt", "b\na\n");
-    let run = |cluster: &Cluster, name: &str| {
+    let mut cluster = Cluster::with_settings(TestProject::with(&steps()), settings);
+    let run = |cluster: &Cluster, name: &str, raw: &str| {
+        cluster.project.write("raw.txt", raw);
         let run = cluster.dagmar(&["run", "--run-id", name]);
         assert_eq!(run.code, Some(0), "{}", run.err);
-        assert_eq!(cluster.dagmar(&["logs", &format!("{name}/tell")]).out, "a\nb\n2\n");
-        cluster.dagmar(&["why", "--cache", &format!("{name}/clean")]).out
+        cluster.dagmar(&["logs", &format!("{name}/tell")]).out
     };
-    let first = run(&cluster, "r1");
-    assert_eq!(first, "r1/clean  cache miss: no earlier run has a result for this step\n");
-    assert_eq!(run(&cluster, "r2"), "r2/clean  cache hit: reused the result of r1/clean\n");
-    assert_eq!(cluster.dagmar(&["logs", "r2/clean"]).out, "", "it did not run");
+    let first = run(&cluster, "r1", "b\na\n");
+    assert!(first.starts_with("a\nb\nt") && run(&cluster, "r2", "c\n").starts_with("c\nt"));
+    assert_eq!(run(&cluster, "r3", "b\na\n"), first);
+    assert!(cluster.dagmar(&["logs", "r3/clean"]).out.contains("cleaned\n"));
     let plan = cluster.dagmar(&["run", "--dry-run"]);
-    assert!(plan.out.starts_with("clean  keeps its result\ntell   runs  ("), "{plan:?}");
+    assert!(
+        plan.out.starts_with("clean  unknown: only a worker can look up the cache"),
+        "{plan:?}"
+    );
 
     Cluster::kill(&mut cluster.worker);
     cluster.settings.variables.push(("TZ".to_owned(), "CET".to_owned()));
     cluster.start_worker();
-    let changed = "r3/clean  cache miss: inputs changed since r1/clean\n  variable TZ\n";
-    assert_eq!(run(&cluster, "r3"), changed);
-    assert_eq!(cluster.dagmar(&["logs", "r3/clean"]).out, "stage CET\n");
+    assert_ne!(run(&cluster, "r4", "b\na\n"), first);
+    let why = cluster.dagmar(&["why", "--cache", "r4/clean"]).out;
+    assert!(why.contains("variable TZ changed"), "{why}");
 }
 
 #[test]
-fn a_new_secret_counts_as_a_change() {
-    let project = TestProject::with(
-        "
-steps:
-  s: {cache: true, secrets: [TOKEN], command: 'test -n \"$TOKEN\"; echo x >> ran'}
-",
-    );
-    for (token, expected_runs) in [("one", 1), ("one", 1), ("two", 2)] {
-        let run = project.command(&["run", "-q"]).env("TOKEN", token).output().expect("it runs");
-        assert!(run.status.success(), "{run:?}");
-        assert_eq!(project.read("ran").lines().count(), expected_runs, "{token}");
+fn a_new_secret_is_a_change_and_a_file_with_it_is_never_stored() {
+    let project = TestProject::with(&format!(
+        "steps: {{s: {{cache: true, secrets: [KEY], command: '{TOKEN}; echo $KEY > out'}}}}"
+    ));
+    let run = |name: &str, secret: &str| {
+        let run = project.command(&["run", "--run-id", name]).env("KEY", secret).output();
+        assert!(run.as_ref().is_ok_and(|it| it.status.success()), "{run:?}");
+        project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
+    };
+    let first = run("r1", "canary-one");
+    assert_eq!(run("r2", "canary-one"), first);
+    // A snapshot would store it as a file of the project.
+    project.remove("out");
+    assert_ne!(run("r3", "canary-two"), first);
+    for blob in project.list(".dagmar/catalog") {
+        let bytes = project.read_bytes(".dagmar/catalog", &blob);
+        assert!(!String::from_utf8_lossy(&bytes).contains("canary-two"), "{blob}");
     }
-}
-
-#[test]
-fn a_different_package_or_python_is_a_cache_miss() {
-    let project = TestProject::with(
-        "
-steps:
-  f: {cache: true, command_type: python, command: steps.f, returns: [x]}
-  g: {cache: true, command: 'echo y=$(python3 g.py) >> $DAGMAR_OUTPUT'}
-",
-    );
-    project.write("steps.py", "import tiny\ndef f(): return tiny.V\n");
-    project.write("g.py", "import tiny\nprint(tiny.V)\n");
-    // Each folder is an environment with one package.
-    let install = |dir: &str, version: u32| {
-        let packages = project.path(&format!("{dir}/lib/site-packages"));
-        let _ = std::fs::remove_dir_all(&packages);
-        let info = packages.join(format!("tiny-{version}.0.dist-info"));
-        std::fs::create_dir_all(info).expect("the directory is writable");
-        std::fs::write(packages.join("tiny.py"), format!("V = {version}")).expect("it exists");
-        let bin = project.path(&format!("{dir}/bin"));
-        std::fs::create_dir_all(&bin).expect("the directory is writable");
-        let text = format!(
-            "#!/bin/sh\nPATH=${{PATH#*:}} PYTHONPATH={}:$PYTHONPATH exec python3 \"$@\"\n",
-            packages.display()
-        );
-        std::fs::write(bin.join("python3"), text).expect("it exists");
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(bin.join("python3"), mode).expect("it exists");
-        std::fs::write(project.path(&format!("{dir}/.gitignore")), "*").expect("it exists");
-    };
-    let dagmar = |dir: &str, arguments: &[&str]| {
-        let mut command = project.command(arguments);
-        let path = std::env::var("PATH").expect("there are programs");
-        let bin = project.path(&format!("{dir}/bin"));
-        command.env("PATH", format!("{}:{path}", bin.display())).env_remove("VIRTUAL_ENV");
-        crate::support::project::RunningCommand::start(command).wait()
-    };
-    let run = |dir: &str, name: &str| {
-        let run = dagmar(dir, &["run", "--run-id", name]);
-        assert_eq!(run.code, Some(0), "{run:?}");
-        let record = project.run_log(name).expect("the run has a log");
-        (record["parameters"]["x"].clone(), record["parameters"]["y"].clone())
-    };
-    let why = |step: &str| project.dagmar(&["why", "--cache", step]).out;
-    install("one", 1);
-    assert_eq!(run("one", "r1"), (1.into(), 1.into()));
-    assert_eq!(run("one", "r2"), (1.into(), 1.into()));
-    assert!(why("r2/f").contains("cache hit: reused the result of r1/f"), "{}", why("r2/f"));
-    assert!(why("r2/g").contains("cache hit: reused the result of r1/g"), "{}", why("r2/g"));
-    install("one", 2);
-    let plan = dagmar("one", &["run", "--dry-run", "--use-cached", "r2"]).out;
-    let named = "runs: package tiny of python3 changed";
-    assert_eq!(plan, format!("f  {named}\ng  {named}\n"));
-    assert_eq!(run("one", "r3"), (2.into(), 2.into()));
-    assert!(why("r3/f").ends_with("since r1/f\n  package tiny of python3\n"), "{}", why("r3/f"));
-    let stdout = project.dagmar(&["diff", "r2", "r3"]).out;
-    assert!(stdout.contains("\n  package tiny of python3  old value → new value\n"), "{stdout}");
-
-    install("two", 3);
-    let other =
-        project.read("two/bin/python3").replacen('\n', "\n[ \"$1\" != -c ] || echo 3.99\n", 1);
-    project.write("two/bin/python3", &other);
-    assert_eq!(run("two", "r4").0, 3);
-    assert!(why("r4/f").ends_with("since r3/f\n  version of python3\n"), "{}", why("r4/f"));
-    let stdout = project.dagmar(&["diff", "r3", "r4"]).out;
-    assert!(
-        stdout.contains("\ndifferences before the first step\n  version of python3  "),
-        "{stdout}"
-    );
 }
 
 #[test]

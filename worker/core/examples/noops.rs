@@ -97,5 +97,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         kinds: Default::default(),
         code_snapshot: None,
         preceding_steps: None,
+        project: Arc::default(),
+        in_place_snapshot: None,
     }
 }

@@ -195,6 +195,8 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         kinds: Default::default(),
         code_snapshot: None,
         preceding_steps: None,
+        project: Arc::default(),
+        in_place_snapshot: None,
     }
 }
 

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 pub use images::local_image_digests;
-pub use spec::{ContainerExecutor, ContainerSpec};
+pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
 
 use crate::executor::LAUNCH_FAILED_EXIT_CODE;
 

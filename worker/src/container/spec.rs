@@ -73,7 +73,7 @@ impl ContainerSpec {
 }
 
 /// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
-fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
+pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
     let others = task.secrets.other_sources.iter().map(|(source, _)| source);
     let secrets = std::iter::once(&task.secrets.source).chain(others).map(|source| match source {
         SecretSource::Dotenv { file } => file,

@@ -15,7 +15,8 @@ use dagmar_proto::convert::{
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
-use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_storage::trace::Salt;
+use dagmar_storage::{BlobStore, CacheEntry, SharedStore};
 use dagmar_supervisor::sync::lock;
 use tokio::runtime::Runtime;
 use tonic::{Response, Status};
@@ -230,15 +231,46 @@ impl RemoteStore for ClusterStore {
         Ok(<[u8; 32]>::try_from(response.digest).ok().map(Digest))
     }
 
-    fn put_cache_entry(&self, name: &str, entry: Vec<u8>) -> Result<(), Error> {
-        let request = v1::PutCacheEntryRequest { key: name.to_owned(), entry };
-        self.call(async |mut service| service.put_cache_entry(request.clone()).await).map(drop)
+    fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let mut missing = Vec::new();
+        for batch in blobs.chunks(BATCH_BLOBS_MAX) {
+            missing.extend(self.with_service(async |mut it| find_missing(&mut it, batch).await)?);
+        }
+        Ok(missing)
     }
 
-    fn get_cache_entry(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        let request = v1::GetCacheEntryRequest { key: name.to_owned() };
-        Ok(self.call(async |mut service| service.get_cache_entry(request.clone()).await)?.entry)
+    fn add_cache_entries(
+        &self,
+        fence: Fence,
+        entries: Vec<(Digest, CacheEntry)>,
+    ) -> Result<(), Error> {
+        let entries = entries.iter().map(|(key, entry)| v1::KeyedCacheEntry {
+            key: key.0.to_vec(),
+            entry: entry.to_bytes(),
+        });
+        let request = v1::PutCacheEntriesRequest { fence: fence.0, entries: entries.collect() };
+        self.call(async |mut service| service.put_cache_entries(request.clone()).await).map(drop)
     }
+
+    fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
+        let request = v1::GetCacheEntryRequest { key: key.0.to_vec() };
+        let response = self.call(async |mut it| it.get_cache_entry(request.clone()).await)?;
+        Ok(CacheEntry::from_bytes(&response.entry).unwrap_or_default())
+    }
+
+    fn cache_salt(&self) -> Result<Option<Salt>, Error> {
+        let response =
+            self.call(async |mut it| it.get_cache_salt(v1::GetCacheSaltRequest {}).await)?;
+        let salt = response.salt.try_into().map_err(|_| protocol_error("invalid cache salt"))?;
+        Ok(Some(Salt(salt)))
+    }
+}
+
+async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+    let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+    let missing = service.find_missing_blobs(request).await;
+    let missing = missing.map_err(|status| from_status(&status))?.into_inner();
+    digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))
 }
 
 async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
@@ -258,10 +290,7 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
 
 async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
     for blobs in blobs.chunks(BATCH_BLOBS_MAX) {
-        let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
-        let missing = service.find_missing_blobs(request).await;
-        let missing = missing.map_err(|status| from_status(&status))?.into_inner();
-        let missing = digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))?;
+        let missing = find_missing(&mut service, blobs).await?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (index, blob) in missing.iter().enumerate() {
             let path = store.path(*blob);

@@ -33,6 +33,7 @@ env -0 >"$0/unfinished" && mv "$0/unfinished" "$0/environment" || exit
 until [ -e "$0/end" ]; do sleep 0.1; done"#;
 
 /// Builds the full command line of a task of the project in `directory`, including launchers.
+/// With a `report`, the command runs under the tracer.
 pub(super) fn command_line(
     command: &TaskCommand,
     task: &Task,
@@ -40,8 +41,13 @@ pub(super) fn command_line(
     environment: Option<VirtualEnvironment>,
     directory: &Path,
     terminal: Option<&Path>,
+    report: Option<&Path>,
 ) -> Result<CommandLine, String> {
     let mut line = base_command_line(command, task, python, environment.as_ref(), directory);
+    if let Some(report) = report {
+        let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
+        line = line.and_then(|line| line.prefixed_with(&[program, argument, report.as_os_str()]));
+    }
     // A plugin may run the step on another host, which cannot reach the terminal.
     let executor = if terminal.is_some() { super::built_in(task) } else { super::for_task(task) };
     let launcher =
@@ -52,7 +58,8 @@ pub(super) fn command_line(
     if let Some(terminal) = terminal {
         line = line.and_then(|line| line.on_terminal(terminal));
     }
-    // The builder comes first, so that a shell in the step finds the packages, too.
+    // The builder comes first, so that a shell in the step finds the packages, too, and so that
+    // the build is not traced.
     if let Some(environment) = environment.as_ref().filter(|it| !it.is_built) {
         line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
     }

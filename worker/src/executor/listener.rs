@@ -142,6 +142,12 @@ impl Listener {
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         let Some(running) = self.shared.trials().remove(fence) else { return };
         let exit_status = status_of(exited);
+        // Such a trial is not published.
+        if matches!(exit_status, None | Some(TrialStatus::Cancelled))
+            && running.task_and_dir.0.is_traced()
+        {
+            outputs::remove_report(&running.output);
+        }
         let has_output_files = exit_status == Some(TrialStatus::Succeeded);
         let (status, mut outputs, message) = match exit_status {
             None => {

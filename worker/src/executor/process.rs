@@ -40,6 +40,7 @@ use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
+use crate::task::variables::TRACED;
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
@@ -218,6 +219,9 @@ impl TrialRunner {
             warn!("cannot record a finished step, so it would run again after a crash: {error}");
         }
         outputs::remove(&ended.output, true);
+        if ended.task.is_traced() {
+            outputs::remove_report(&ended.output);
+        }
     }
 
     /// Starts trials. Returns reports for those that could not start; the others are reported by
@@ -282,7 +286,8 @@ impl TrialRunner {
             return Err(StartRefusal::Returned(None));
         }
         let project = self.base_dir(workspace.as_ref());
-        let line = self.command_line_for(start, command, workspace.as_ref())?;
+        let report = self.tracer_report(trials, start);
+        let line = self.command_line_for(start, command, workspace.as_ref(), report.as_deref())?;
         let (roots, secret_cache) = ([project, &self.project], self.secret_caches.for_trial(start));
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
@@ -302,9 +307,13 @@ impl TrialRunner {
         let TrialEnvironment { key, id: environment_id, mut additions, output } = prepared;
         own_variables.view().iter().for_each(|entry| _ = additions.push(entry.to_bytes()));
         trials.gpus.add_variable(start, &mut additions);
+        if report.is_some() {
+            additions.push_entry(TRACED, b"1");
+        }
         let project_dir = (project, workspace.is_some());
         let python = (&self.python, line.virtual_env.as_ref());
-        let may_fork = self.terminal.is_none() && !self.is_adopted;
+        // The tracer would miss what a warm interpreter has imported.
+        let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
         let fork = may_fork.then(|| {
             trials.cold_steps.request_fork(python, start, project_dir, &mut additions, spawns)
         });
@@ -344,18 +353,32 @@ impl TrialRunner {
         Ok(())
     }
 
+    /// The path of the tracer's report; None if the trial does not run under the tracer.
+    fn tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
+        let task = &start.task;
+        // A debugger needs ptrace itself.
+        if !task.is_traced() || !super::for_task(task).is_direct() || self.terminal.is_some() {
+            return None;
+        }
+        let output = trials.environments.output_path(start.name.run, start.fence);
+        // An earlier process of this lease may have left one.
+        outputs::remove_report(&output);
+        Some(outputs::report_path(&output))
+    }
+
     fn command_line_for(
         &self,
         start: &StartTrial,
         command: &TaskCommand,
         workspace: Option<&Workspace>,
+        report: Option<&Path>,
     ) -> Result<CommandLine, StartRefusal> {
         let (task, python) = (&start.task, &self.python);
         let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
         let line = environment.and_then(|environment| {
             run_as::impersonate(|| {
-                command_line(command, task, python, environment, project, terminal)
+                command_line(command, task, python, environment, project, terminal, report)
             })
         });
         line.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))

@@ -1,12 +1,11 @@
 //! What a worker keeps for each running attempt: its scratch directory and the inputs that it uses.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_common::data::{self, DataRef};
@@ -25,6 +24,7 @@ use dagmar_supervisor::sync::lock;
 use serde_json::json;
 use tracing::warn;
 
+use super::cache::Miss;
 use super::data_socket::DataSocket;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
@@ -53,10 +53,19 @@ pub struct Attempt {
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     /// The parameters in which paths have replaced references.
     substituted: OnceLock<Parameters>,
-    /// Whether the step has asked for artifacts that it does not declare.
-    pub(super) has_undeclared_inputs: AtomicBool,
+    pub(super) requests: Mutex<DataRequests>,
+    /// Why the step was not a cache hit.
+    pub(super) cache_miss: Mutex<Option<Miss>>,
     /// Why this host could not provide the arguments of the step's function.
     pub(super) staging_failure: OnceLock<Error>,
+}
+
+/// What a traced step has asked for while it ran, which becomes part of its key.
+#[derive(Default)]
+pub struct DataRequests {
+    pub parameters: BTreeSet<String>,
+    /// The patterns that `catalog.get` does not cover.
+    pub artifacts: BTreeSet<String>,
 }
 
 /// The attempts of a worker, from their preparation to their outcome.
@@ -113,15 +122,11 @@ impl AttemptTable {
         self.root.join(fence.to_string())
     }
 
-    pub fn has_undeclared_inputs(&self, fence: Fence) -> bool {
-        self.get(fence).is_some_and(|it| it.has_undeclared_inputs.load(Ordering::Relaxed))
-    }
-
     pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
         let new = || {
-            let (inputs, substituted, has_undeclared_inputs, staging_failure) = Default::default();
+            let (inputs, substituted, requests, cache_miss, staging_failure) = Default::default();
             let start = start.clone();
-            Arc::new(Attempt { start, inputs, substituted, has_undeclared_inputs, staging_failure })
+            Arc::new(Attempt { start, inputs, substituted, requests, cache_miss, staging_failure })
         };
         lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
     }

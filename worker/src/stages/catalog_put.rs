@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
-use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_common::ids::Digest;
@@ -20,6 +20,7 @@ use dagmar_storage::{BlobStore, BlobWriter, PinnedBlobs, code_snapshot, files, h
 use dagmar_supervisor::masks::Masks;
 
 use super::EndedTrial;
+use super::cache::TracedFile;
 use super::catalog_get::parse_pattern;
 use super::matches::{Match, Matches};
 use crate::task::secrets::mask_path;
@@ -195,6 +196,31 @@ impl<'a> OutputWriter<'a> {
             (sink.put_file(file, location)?, FileLocation::Blob)
         };
         Ok(FileContent { hash, size, is_executable, location })
+    }
+
+    /// Stores files of a trace, which are in `project`. The `known` contents are not stored again.
+    pub fn put_traced(
+        &mut self,
+        project: &Path,
+        files: &[TracedFile<'_>],
+        known: &[FileContent],
+        disposable: Option<&Path>,
+    ) -> Result<StoredTree, Error> {
+        let mut sink = StepSink { writer: self.blobs()?, disposable };
+        let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
+        for content in known {
+            let mut content = content.clone();
+            // A small blob is a pack of one file.
+            if content.location == FileLocation::Blob && content.size <= PACKED_FILE_BYTES_MAX {
+                let pack = Pack { blob: content.hash, size: content.size as u32 };
+                content.location = FileLocation::Packed { pack: pack.into(), offset: 0 };
+            }
+            writer.reuse(&content);
+        }
+        for TracedFile { path, hash, size, is_executable } in files {
+            writer.add_hashed(path.to_path_buf(), *hash, *size, *is_executable)?;
+        }
+        writer.finish(&mut |path| untrusted_files::open(&project.join(path)))
     }
 
     /// Stores matches as a tree whose paths are relative to `base`.

@@ -13,7 +13,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -24,6 +23,7 @@ use dagmar_common::ids::{Digest, Fence};
 use dagmar_storage::BlobSource;
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
+use dagmar_supervisor::sync::lock;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown};
 use serde::Deserialize;
@@ -184,6 +184,9 @@ impl Session<'_> {
     fn send_parameter(&self, name: &str) -> Result<(), Failure> {
         let Session { workspaces, attempt, stream } = self;
         let Some(value) = attempt.start.scope.get(name) else { return Ok(()) };
+        if attempt.start.task.is_traced() {
+            lock(&attempt.requests).parameters.insert(name.to_owned());
+        }
         let value = self.retry(|| workspaces.resolve_large_values(value))?;
         let objects = data::references_in(&value).filter(|it| it.name().is_none());
         let objects: Vec<Digest> = objects.map(|it| it.hash()).collect();
@@ -212,7 +215,9 @@ impl Session<'_> {
         let Some(pattern) = PathPattern::new(text).ok().filter(|_| !is_declared) else {
             return Ok(());
         };
-        attempt.has_undeclared_inputs.store(true, Ordering::Relaxed);
+        if attempt.start.task.is_traced() {
+            lock(&attempt.requests).artifacts.insert(text.to_owned());
+        }
         let artifacts = attempt.start.scope.artifacts();
         let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
         let mut reader = ContentReader::new(*workspaces);

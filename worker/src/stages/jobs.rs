@@ -32,7 +32,8 @@ pub(super) enum Job {
 pub(super) enum JobResult {
     Prepared(StartTrial, Result<Option<PreparedWorkspace>, Error>, Option<PathLock>),
     Published(Outcome, EndedTrial),
-    CacheHit(Outcome),
+    /// With the workspace that the trial did not need.
+    CacheHit(Outcome, Option<PreparedWorkspace>),
 }
 
 impl JobResult {
@@ -42,7 +43,7 @@ impl JobResult {
             JobResult::Prepared(start, Ok(_), _) => start.code_snapshot,
             JobResult::Prepared(_, Err(_), _)
             | JobResult::Published(..)
-            | JobResult::CacheHit(_) => None,
+            | JobResult::CacheHit(..) => None,
         }
     }
 }
@@ -98,11 +99,10 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
         Job::Prepare(start, Ok(lock)) => {
             let prepared = workspaces.prepare(&start);
             if let Ok(workspace) = &prepared
-                && let Some(outcome) = workspaces
-                    .cached_outcome(&start, workspace.as_ref().map(|result| &*result.path))
+                && let project = workspace.as_ref().map_or(&workspaces.root, |it| &it.path)
+                && let Some(outcome) = workspaces.cached_outcome(&start, project)
             {
-                workspace.iter().for_each(|prepared| workspaces.remove(&prepared.path));
-                return Some(JobResult::CacheHit(outcome));
+                return Some(JobResult::CacheHit(outcome, prepared.ok().flatten()));
             }
             let prepared = prepared.and_then(|workspace| {
                 let remove =
@@ -113,6 +113,7 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             Some(JobResult::Prepared(start, prepared, lock))
         }
         Job::Publish { outcome, mut ended, is_awaited, lock } => {
+            let recording = workspaces.observe(&outcome, &ended);
             let has_succeeded = outcome.status == TrialStatus::Succeeded;
             if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
                 warn!("cannot save the checkpoint of lease {}: {error}", outcome.fence);
@@ -127,7 +128,9 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                     outcome.fence
                 );
             }
-            workspaces.cache_result(&mut outcome, &ended);
+            if let Some(recording) = recording {
+                workspaces.record(recording, &mut outcome, &ended, &is_awaited);
+            }
             drop(lock);
             let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
             ended.workspace.iter_mut().for_each(|workspace| workspace.is_reusable &= is_reusable);

@@ -4,7 +4,7 @@
 //! blocks.
 
 mod attempts;
-mod cache_key;
+mod cache;
 mod catalog_get;
 mod catalog_put;
 mod checkpoints;
@@ -12,12 +12,10 @@ mod copy_pool;
 mod data_socket;
 mod extra_threads;
 mod fetching;
-mod inputs;
 mod jobs;
 mod large_values;
 mod matches;
 mod project_copy;
-mod result_cache;
 mod returned_data;
 mod shared_inputs;
 mod spare_inputs;
@@ -33,6 +31,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 pub use attempts::{Attempt, Attempts, MOUNTS_FILE, gets_paths};
+pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
 pub use catalog_get::select_artifacts;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -41,14 +40,15 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
-use dagmar_storage::{BlobSource, BlobStore};
+use dagmar_storage::trace::Salt;
+use dagmar_storage::{BlobSource, BlobStore, CacheEntry};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
 pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
-pub use result_cache::CachePrediction;
+
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
@@ -86,11 +86,26 @@ pub trait RemoteStore: Send + Sync {
         Ok(None)
     }
 
-    fn put_cache_entry(&self, _name: &str, _entry: Vec<u8>) -> Result<(), Error> {
+    /// Restarts the retention of blobs. Returns those that must be sent again for that.
+    fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        Ok(blobs.to_vec())
+    }
+
+    /// Adds the result of the trial with this lease to the cache, if the store has one.
+    fn add_cache_entries(
+        &self,
+        _fence: Fence,
+        _entries: Vec<(Digest, CacheEntry)>,
+    ) -> Result<(), Error> {
         Ok(())
     }
 
-    fn get_cache_entry(&self, _name: &str) -> Result<Option<Vec<u8>>, Error> {
+    fn cache_entry(&self, _key: Digest) -> Result<CacheEntry, Error> {
+        Ok(CacheEntry::default())
+    }
+
+    /// The salt that all workers of the store use; None if each has its own.
+    fn cache_salt(&self) -> Result<Option<Salt>, Error> {
         Ok(None)
     }
 }
@@ -321,6 +336,16 @@ impl Stages {
         self.workspaces.environment.get_or_init(|| environment);
     }
 
+    /// Only the first call has an effect.
+    pub fn link_executor(&self, executor: ExecutorLink) {
+        self.workspaces.cache.executor.get_or_init(|| executor);
+    }
+
+    /// Makes the cache look at the host again, which a process may have changed.
+    pub fn note_process_end(&self) {
+        self.workspaces.cache.memos.note_process_end();
+    }
+
     pub fn secret_caches(&self) -> Arc<SecretCaches> {
         self.workspaces.secret_caches.clone()
     }
@@ -405,7 +430,10 @@ impl Stages {
                     }
                     self.workspaces.attempts.release(start.fence);
                 }
-                JobResult::CacheHit(outcome) => {
+                JobResult::CacheHit(outcome, unused) => {
+                    if let Some(mut workspace) = unused.map(|it| self.workspace(it, None)) {
+                        workspace.is_reusable = true;
+                    }
                     if self.preparing.remove(&outcome.fence) {
                         return Some(StagedTrial::CacheHit(outcome));
                     }
@@ -437,17 +465,6 @@ impl Drop for Workspace {
         let copy = self.copy.take().filter(|_| self.is_reusable);
         let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path), copy));
     }
-}
-
-/// Predicts whether a trial started in `directory` by this process would be a cache hit.
-pub fn predict_cache(
-    start: &StartTrial,
-    directory: &Path,
-    blobs: &Path,
-) -> Result<CachePrediction, Error> {
-    let workspaces = Workspaces::in_place(directory, directory, blobs);
-    workspaces.environment.get_or_init(|| std::env::vars_os().collect());
-    workspaces.predict_cache(start)
 }
 
 /// The directory in which a task runs.

@@ -270,7 +270,7 @@ impl Workspaces {
     }
 
     /// Fails if this worker may not download the input.
-    fn check_allowed(&self, reference: &DataRef) -> Result<(), Error> {
+    pub(super) fn check_allowed(&self, reference: &DataRef) -> Result<(), Error> {
         let check = |content: &FileContent| match &content.location {
             FileLocation::Bucket(object) => self.buckets.allowed_url(object).map(drop),
             _ => Ok(()),

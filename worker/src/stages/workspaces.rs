@@ -25,13 +25,14 @@ use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::attempts::{AttemptTable, PUT_LINKS_SUBDIR};
+use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
-use super::result_cache::CacheState;
+
 use super::returned_data::Returner;
 use super::shared_inputs::SharedInputs;
 use super::{
@@ -81,7 +82,7 @@ pub struct Workspaces {
     pub(super) min_free_bytes: Option<u64>,
     pub(super) buckets: BucketReader,
     fetches: Fetches,
-    pub(super) results: CacheState,
+    pub(super) cache: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
     /// The owner of prepared workspaces, if that is not the user of this process.
@@ -114,7 +115,7 @@ impl Workspaces {
             min_free_bytes: settings.min_free_bytes,
             buckets: BucketReader::new(settings.allowed_inputs),
             fetches: Fetches::default(),
-            results: CacheState::default(),
+            cache: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
             inputs: SharedInputs::new(
                 workspaces.with_file_name("inputs"),
@@ -372,7 +373,8 @@ impl Workspaces {
         }
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
-        if outcome.bytes() > OUTCOME_BYTES_MAX {
+        let reserved = if ended.task.is_traced() { OUTCOME_RESERVE_BYTES } else { 0 };
+        if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
             return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
                 .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
         }
@@ -385,7 +387,7 @@ impl Workspaces {
             {
                 ended.masks.iter().for_each(|masks| mask_value(masks, &mut note));
                 outcome.outputs.push(note);
-                if outcome.bytes() > OUTCOME_BYTES_MAX {
+                if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
                     outcome.outputs.pop();
                 }
             }
@@ -397,7 +399,7 @@ impl Workspaces {
     }
 
     /// Uploads blobs to the remote store, if there is one.
-    fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+    pub(super) fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
         let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
             return Ok(());
         };

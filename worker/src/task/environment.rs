@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::error::Code;
-use dagmar_common::graph::Task;
+use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
 use dagmar_common::lease::{PrecedingResults, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
@@ -37,6 +37,8 @@ use crate::stages::{Attempts, gets_paths};
 /// trial of such a scope builds its environment again.
 const IDLE_MAX: usize = 64;
 
+/// In the directory of a run.
+const PARAMETERS_DIR: &str = "parameters";
 /// Directories in which Python looks for modules.
 pub(super) const PYTHON_PATH: &str = "PYTHONPATH";
 
@@ -57,6 +59,7 @@ pub struct ScopeKey {
     variables_hash: u64,
     /// Whether paths replace the references to files and directories.
     gets_paths: bool,
+    gets_variables: bool,
 }
 
 /// The environments that the supervisor knows.
@@ -271,14 +274,14 @@ impl Environments {
             (base_id.is_some(), base_id.unwrap_or(from_scratch));
         if is_extended {
             // Which variables are dropped must not depend on earlier steps, except for items.
-            let fit = parameters::add_variables(&own_values, &mut budget, &mut entries);
+            let fit = add_parameter_variables(start, &own_values, &mut budget, &mut entries);
             is_extended = fit || !is_plain;
         }
         values.extend(own_values);
         let mut fit = true;
         if !is_extended {
             (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
-            fit = parameters::add_variables(&values, &mut budget, &mut entries);
+            fit = add_parameter_variables(start, &values, &mut budget, &mut entries);
         }
         // The parameters of a function still have their references.
         let delivered = |name: &str| {
@@ -296,7 +299,8 @@ impl Environments {
         for (name, value) in extra_variables {
             entries.push_entry(name, value);
         }
-        let (file, file_stamp) = self.write_parameters(start, "json", &values)?;
+        let (file, file_stamp) =
+            self.write_parameters(start, ParameterFile::Parameters, &values)?;
         // The last entry of a name counts, so ours come after the parameters.
         entries.push_entry("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
         if let Some(map_environment) = map_environment {
@@ -340,6 +344,7 @@ impl Environments {
         let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
         if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task))
+            || key.gets_variables != gets_variables(&start.task)
             || base(scope) != base(&start.scope)
         {
             return None;
@@ -369,9 +374,9 @@ impl Environments {
         self.resolve_large_values(&start.name.run_id, &mut lists)?;
         self.resolve_large_values(&start.name.run_id, &mut values)?;
         self.insert_paths(start, &mut values);
-        let (file, file_stamp) = self.write_parameters(start, "lists.json", &lists)?;
+        let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
         let (mut entries, mut budget) = (PackedStrings::new(), ENVIRONMENT_BYTES_MAX);
-        parameters::add_variables(&values, &mut budget, &mut entries);
+        add_parameter_variables(start, &values, &mut budget, &mut entries);
         let id = self.define(BASE_ID, &entries, batch);
         let _keep_alive = (map_scope, None);
         let (map, preceding) = (None, None);
@@ -435,16 +440,17 @@ impl Environments {
     fn write_parameters(
         &self,
         start: &StartTrial,
-        extension: &str,
+        kind: ParameterFile,
         values: &BTreeMap<Arc<str>, Value>,
     ) -> io::Result<(PathBuf, FileStamp)> {
         let directory = self.directory(start.name.run);
-        let path = directory.join("parameters").join(format!("{}.{extension}", start.fence));
+        let path =
+            directory.join(PARAMETERS_DIR).join(format!("{}.{}", start.fence, kind.extension()));
         let text = parameters::file_text(values);
         if write_once(&path, &text).is_err() {
             // The first file of its run: its directory does not exist yet.
             fs::create_dir_all(directory.join("outputs"))?;
-            fs::create_dir_all(directory.join("parameters"))?;
+            fs::create_dir_all(directory.join(PARAMETERS_DIR))?;
             write_once(&path, &text)?;
         }
         let file_stamp = FileStamp::of(&path)?;
@@ -499,8 +505,61 @@ fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeK
     let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
     let (run, overlay) = (start.name.run, scope.overlay.identity());
-    let gets_paths = gets_paths(&start.task);
-    ScopeKey { run, overlay, base, task, preceding: 0, variables_hash: 0, gets_paths }
+    let (gets_paths, gets_variables) = (gets_paths(&start.task), gets_variables(&start.task));
+    ScopeKey {
+        run,
+        overlay,
+        base,
+        task,
+        preceding: 0,
+        variables_hash: 0,
+        gets_paths,
+        gets_variables,
+    }
+}
+
+/// Whether a task finds its parameters in variables. A cached function does not, because its key
+/// has only the parameters that it asks for, and no tracer sees the use of a variable.
+pub fn gets_variables(task: &Task) -> bool {
+    task.cache.is_none() || !matches!(task.function, Function::Process(TaskCommand::Python(_)))
+}
+
+/// Returns false if the budget ran out.
+fn add_parameter_variables(
+    start: &StartTrial,
+    values: &Parameters,
+    budget: &mut usize,
+    entries: &mut PackedStrings,
+) -> bool {
+    !gets_variables(&start.task) || parameters::add_variables(values, budget, entries)
+}
+
+/// A file with values that steps read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ParameterFile {
+    /// `$DAGMAR_PARAMETERS`
+    Parameters,
+    /// `$DAGMAR_LISTS`
+    Lists,
+}
+
+impl ParameterFile {
+    /// Recognizes such a file among those of a worker.
+    pub fn of(path: &Path) -> Option<ParameterFile> {
+        let (_, extension) = path.file_name()?.to_str()?.split_once('.')?;
+        let mut kinds = [ParameterFile::Parameters, ParameterFile::Lists].into_iter();
+        kinds.find(|it| {
+            it.extension() == extension
+                && path.parent().is_some_and(|dir| dir.ends_with(PARAMETERS_DIR))
+        })
+    }
+
+    fn extension(self) -> &'static str {
+        match self {
+            ParameterFile::Parameters => "json",
+            ParameterFile::Lists => "lists.json",
+        }
+    }
 }
 
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.
@@ -520,7 +579,9 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
     for name in ["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"] {
         entries.push_entry(name, tag);
     }
-    if let Some(items) = parameters::items_text(&start.scope, &start.name.maps) {
+    if gets_variables(&start.task)
+        && let Some(items) = parameters::items_text(&start.scope, &start.name.maps)
+    {
         entries.push_entry("MAGNUS_MAP_VARIABLE", items.as_bytes());
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::error::sanitize;
@@ -140,6 +140,15 @@ pub fn remove(path: &Path, collects_exports: bool) {
     if collects_exports {
         remove_one(&exported_variables::exports_path(path));
     }
+}
+
+/// The file to which the tracer of a task writes, beside its `$DAGMAR_OUTPUT`.
+pub fn report_path(output: &Path) -> PathBuf {
+    output.with_extension("trace")
+}
+
+pub fn remove_report(output: &Path) {
+    remove_one(&report_path(output));
 }
 
 fn remove_one(path: &Path) {

@@ -11,6 +11,8 @@ use serde_json::{Map, Value as Json};
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
+/// Set for a step that runs under the tracer.
+pub const TRACED: &str = "DAGMAR_TRACED";
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
 /// The socket on which an attempt asks for data, and the token with which it identifies itself.
@@ -18,8 +20,9 @@ pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 25] = [
+pub const RESERVED: [&str; 26] = [
     ON_CLUSTER,
+    TRACED,
     SCRATCH,
     DATA_SOCKET,
     DATA_TOKEN,

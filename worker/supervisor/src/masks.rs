@@ -88,6 +88,20 @@ impl Masks {
         String::from_utf8_lossy(&self.mask_bytes(text.as_bytes())).into_owned()
     }
 
+    /// Whether a secret occurs in a file, in any of its forms.
+    pub fn occur_in(&self, mut file: impl std::io::Read) -> std::io::Result<bool> {
+        let (mut text, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
+        loop {
+            let read = file.read(&mut chunk)?;
+            text.extend_from_slice(&chunk[..read]);
+            let (masked, consumed) = self.mask_prefix(&text, read == 0);
+            if masked != text[..consumed] || read == 0 {
+                return Ok(masked != text[..consumed]);
+            }
+            text.drain(..consumed);
+        }
+    }
+
     /// Returns the masked bytes, and how many bytes of `input` were consumed.
     fn mask_prefix(&self, input: &[u8], is_end: bool) -> (Vec<u8>, usize) {
         let (mut masked, mut copied, mut at) = (Vec::with_capacity(input.len()), 0, 0);
@@ -126,6 +140,14 @@ mod tests {
 
     fn masks(secrets: &[&str]) -> Masks {
         Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn a_secret_is_found_across_reads() {
+        use std::io::Read;
+        let masks = masks(&["password"]);
+        assert!(masks.occur_in(b"a pass".chain(&b"word b"[..])).unwrap());
+        assert!(!masks.occur_in(b"a pass".chain(&b"wor"[..])).unwrap());
     }
 
     #[track_caller]

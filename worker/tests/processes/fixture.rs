@@ -257,6 +257,8 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         kinds: Arc::default(),
         code_snapshot: None,
         preceding_steps: None,
+        project: Arc::default(),
+        in_place_snapshot: None,
     }
 }
 

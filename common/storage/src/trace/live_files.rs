@@ -26,6 +26,8 @@ pub struct FileHashes {
     memo: HashMemo,
     persisted: OnceLock<KnownFiles>,
     recent: Mutex<HashMap<FileStamp, Digest>>,
+    /// New hashes that wait for [`FileHashes::save`]. None if they are written at once.
+    unsaved: Option<Mutex<Vec<(FileStamp, Digest)>>>,
 }
 
 /// The files of a step that runs in `project`, read with the rights of the calling thread.
@@ -39,6 +41,21 @@ impl FileHashes {
     /// Remembers hashes in `directory`. Call it with the rights of that directory's owner.
     pub fn persisted_in(directory: &Path) -> FileHashes {
         FileHashes { memo: HashMemo::new(directory, Path::new("/")), ..FileHashes::default() }
+    }
+
+    /// The same for a caller that reads files with the rights of another user: only this call and
+    /// [`save`](Self::save) touch the directory.
+    pub fn loaded_from(directory: &Path) -> FileHashes {
+        let hashes = FileHashes::persisted_in(directory);
+        hashes.persisted();
+        FileHashes { unsaved: Some(Mutex::default()), ..hashes }
+    }
+
+    /// Writes the hashes that are new since the last call.
+    pub fn save(&self) {
+        let Some(unsaved) = &self.unsaved else { return };
+        let unsaved = std::mem::take(&mut *unsaved.lock().unwrap_or_else(PoisonError::into_inner));
+        unsaved.into_iter().for_each(|(stamp, hash)| self.memo.append(stamp, hash));
     }
 
     /// The state of a path, with the metadata that belongs to it. Fails if the file is being
@@ -82,7 +99,15 @@ impl FileHashes {
                 recent.clear();
             }
             if recent.insert(stamp, digest).is_none() && stamp.size >= PERSISTED_BYTES_MIN {
-                self.memo.append(stamp, digest);
+                match &self.unsaved {
+                    Some(unsaved) => {
+                        unsaved
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .push((stamp, digest));
+                    }
+                    None => self.memo.append(stamp, digest),
+                }
             }
         }
         Ok(digest)

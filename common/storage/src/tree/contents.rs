@@ -158,6 +158,11 @@ impl<'a> StoredContents<'a> {
         self.packed.get_or_init(|| self.index()).get(&hash)
     }
 
+    /// The places of all packed files, by hash.
+    pub fn into_packed(mut self) -> HashMap<Digest, FileContent> {
+        self.packed.take().unwrap_or_else(|| self.index())
+    }
+
     fn index(&self) -> HashMap<Digest, FileContent> {
         let is_node = |blob: &Digest| {
             let mut start = [0; 6];

@@ -35,6 +35,8 @@ impl State {
         };
         let context = &run.context.fields;
         let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
+        let project =
+            if task.is_traced() { context.project.as_str().into() } else { Arc::default() };
         Some(StartTrial {
             fence,
             name: TrialName {
@@ -58,6 +60,8 @@ impl State {
             kinds: Arc::clone(&run.graph.parameter_kinds),
             code_snapshot: code,
             preceding_steps: run.preceding_steps(row).map(Arc::new),
+            project,
+            in_place_snapshot: context.in_place_snapshot,
         })
     }
 }

@@ -26,12 +26,13 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.BlobService/FindMissingBlobs      ..soaw.
 /dagmar.v1.BlobService/GetBlobs              .vsoaw.
 /dagmar.v1.BlobService/GetCacheEntry         .....w.
+/dagmar.v1.BlobService/GetCacheSalt          .....w.
 /dagmar.v1.BlobService/GetCheckpoint         .....w.
 /dagmar.v1.BlobService/GetStore              ..soaw.
 /dagmar.v1.BlobService/GetUploadOffset       ..soa..
 /dagmar.v1.BlobService/PutBlobParts          ..soa..
 /dagmar.v1.BlobService/PutBlobs              ..soaw.
-/dagmar.v1.BlobService/PutCacheEntry         .....w.
+/dagmar.v1.BlobService/PutCacheEntries       .....w.
 /dagmar.v1.BlobService/PutCheckpoint         .....w.
 /dagmar.v1.ClusterService/GetBackup          ....a..
 /dagmar.v1.ClusterService/GetStatus          .vsoa..

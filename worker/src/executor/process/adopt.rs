@@ -181,7 +181,10 @@ pub(in crate::executor) fn restore_running(
             .map(|start| (start.task.clone(), task_directory(&start.task, base)))
             .unwrap_or_default(),
         publishes: start.is_some_and(|start| {
-            !start.task.catalog.put.is_empty() || returns_data(&start.task) || workspace.is_some()
+            !start.task.catalog.put.is_empty()
+                || start.task.is_traced()
+                || returns_data(&start.task)
+                || workspace.is_some()
         }),
         workspace,
         attempt,

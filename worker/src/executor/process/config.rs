@@ -98,6 +98,12 @@ impl ExecutorConfig {
             .with_data(self.read_large_value.clone(), self.attempts.clone())
     }
 
+    /// The variables that a task finds without declaring them, unless it asks for GPUs.
+    pub fn inherited_variables(&self) -> Vec<(OsString, OsString)> {
+        let gpus = self.gpus.default_visible.iter().map(|it| (VISIBLE_GPUS.into(), it.into()));
+        self.environment.iter().cloned().chain(gpus).collect()
+    }
+
     /// All variables in which secrets are looked up.
     pub fn secret_variables(&self) -> Vec<(OsString, OsString)> {
         self.environment.iter().chain(&self.secrets).cloned().collect()

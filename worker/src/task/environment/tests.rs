@@ -265,8 +265,8 @@ fn reserved_variables_are_never_inherited() {
     for name in RESERVED {
         let prefix = format!("{name}=");
         let matching: Vec<_> = sent.iter().filter(|trial| trial.starts_with(&prefix)).collect();
-        // Only functions get the first of these, and only closing steps the others.
-        let others = ["DAGMAR_AHEAD", "DAGMAR_STATE", "DAGMAR_FAILURES"];
+        // Only functions, traced steps and closing steps get these.
+        let others = ["DAGMAR_AHEAD", "DAGMAR_TRACED", "DAGMAR_STATE", "DAGMAR_FAILURES"];
         // These are added with the attempt's scratch directory.
         let of_attempt = ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN"];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
@@ -311,5 +311,28 @@ fn the_sdk_comes_after_the_users_python_path() {
         });
         path_in(&found[0], expected);
         path_in(&found[1], "src:/library");
+    }
+}
+
+#[test]
+fn a_cached_function_gets_no_parameter_variables() {
+    let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());
+    let mut environments =
+        Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
+    let shared = scope("x", 1);
+    for (fence, cache) in [(1, None), (2, Some(Default::default()))] {
+        let (function, is_cached) = (TaskCommand::Python(Default::default()), cache.is_some());
+        let task =
+            Arc::new(Task { function: Function::Process(function), cache, ..Task::default() });
+        let trial = StartTrial { task, scope: shared.clone(), ..start(fence, "") };
+        batch.clear();
+        environments.prepare(&trial, false, &[], &mut batch).unwrap();
+        let mut defined = Vec::new();
+        drain_requests(&mut batch, |request| {
+            if let Request::DefineEnvironment { base_id, entries, .. } = request {
+                defined.push((base_id, entries.iter().any(|entry| entry.to_bytes() == b"x=1")));
+            }
+        });
+        assert_eq!(defined, [(Some(BASE_ID), !is_cached)]);
     }
 }

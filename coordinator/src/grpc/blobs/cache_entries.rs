@@ -1,0 +1,104 @@
+//! The entries of the result cache: in the shared store if there is one, else beside the blobs.
+
+use std::collections::{BTreeMap, HashSet};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_storage::trace::Salt;
+use dagmar_storage::{CacheEntry, ResultCache, SharedStore};
+use tokio::task::block_in_place;
+
+use super::ClusterBlobs;
+use crate::auth::caller::Caller;
+
+/// In the shared store.
+const RESULTS_DIR: &str = "results";
+const SALT_FILE: &str = "results/salt";
+
+impl ClusterBlobs {
+    /// Drops the entries whose traces are gone. Call it outside the async runtime.
+    pub fn prune_cache(&self) -> Result<(), Error> {
+        let Some(store) = self.shared_store() else {
+            let has_trace = |trace| self.sizes(&[trace]).map_or(true, |sizes| !sizes.is_empty());
+            return self.result_cache().prune(has_trace);
+        };
+        self.runtime.block_on(async {
+            let (names, mut entries) = (store.list_after(RESULTS_DIR, "").await?, BTreeMap::new());
+            for key in names.iter().filter_map(|name| Digest::from_hex(name)) {
+                entries.insert(key, read_entry(store, key).await?);
+            }
+            let traces = entries.values().flat_map(|entry| &entry.results).map(|it| it.trace);
+            let traces = Vec::from_iter(traces.collect::<HashSet<_>>());
+            let stored: HashSet<_> = store.sizes(&traces).await?.iter().map(|it| it.0).collect();
+            for (key, entry) in CacheEntry::prune(entries, |trace| stored.contains(&trace)) {
+                write_entry(store, key, &entry).await?;
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) async fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
+        match self.shared_store() {
+            Some(store) => read_entry(store, key).await,
+            None => block_in_place(|| self.result_cache().read(key)),
+        }
+    }
+
+    /// In a shared store, one of two simultaneous additions to an entry can be lost.
+    pub(super) async fn add_cache_entries(
+        &self,
+        entries: Vec<(Digest, CacheEntry)>,
+    ) -> Result<(), Error> {
+        let Some(store) = self.shared_store() else {
+            return block_in_place(|| self.result_cache().add(entries));
+        };
+        for (key, new) in entries {
+            write_entry(store, key, &new.before(read_entry(store, key).await?)).await?;
+        }
+        Ok(())
+    }
+
+    /// The first coordinator that is asked gives its own salt to the shared store.
+    pub(super) async fn cache_salt(&self) -> Result<Salt, Error> {
+        let own = || block_in_place(|| self.result_cache().salt());
+        let Some(store) = self.shared_store() else { return own() };
+        let shared = store.get_bytes_if_exists(SALT_FILE).await?;
+        if let Some(salt) = shared.and_then(|bytes| bytes.try_into().ok()) {
+            return Ok(Salt(salt));
+        }
+        let salt = own()?;
+        store.put_bytes(SALT_FILE, salt.0.to_vec()).await.map(|()| salt)
+    }
+
+    /// Fails unless the caller is the worker that holds a lease.
+    pub(super) fn check_lease(&self, caller: &Caller, fence: Fence) -> Result<(), Error> {
+        let holder = self.driver.as_ref().map(|driver| {
+            let holder = move |state: &dagmar_coordinator_core::State| {
+                Some(state.worker(state.lease(fence)?.worker)?.id)
+            };
+            block_in_place(|| driver.read(holder))
+        });
+        if holder.transpose()?.flatten().is_some_and(|worker| caller.is_worker(worker)) {
+            return Ok(());
+        }
+        Err(Error::new(Code::Usage, format!("this worker does not hold lease {fence}")))
+    }
+
+    fn result_cache(&self) -> ResultCache {
+        ResultCache::next_to(self.store.root())
+    }
+}
+
+async fn read_entry(store: &SharedStore, key: Digest) -> Result<CacheEntry, Error> {
+    let bytes = store.get_bytes_if_exists(&format!("{RESULTS_DIR}/{key}")).await?;
+    Ok(bytes.and_then(|bytes| CacheEntry::from_bytes(&bytes)).unwrap_or_default())
+}
+
+async fn write_entry(store: &SharedStore, key: Digest, entry: &CacheEntry) -> Result<(), Error> {
+    let name = format!("{RESULTS_DIR}/{key}");
+    if entry.is_empty() {
+        store.remove_file(&name).await
+    } else {
+        store.put_bytes(&name, entry.to_bytes()).await
+    }
+}

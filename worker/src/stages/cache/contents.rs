@@ -1,0 +1,255 @@
+//! The file contents of a trace: which must stay secret, and which are stored.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::{self, DataRef, FileContent};
+use dagmar_common::error::Error;
+use dagmar_common::graph::SecretSource;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::OutputValue;
+use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
+use dagmar_storage::tree::{self, Tree};
+use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::sync::lock;
+
+use super::canonical;
+use super::key::Trial;
+use crate::stages::catalog_put::OutputWriter;
+use crate::{run_as, untrusted_files};
+
+/// The limits for files that are stored although no hit needs them: for each, and for all attempts
+/// of a step.
+const FILE_BYTES_MAX: u64 = 10_000_000;
+const STEP_BYTES_MAX: u64 = 100_000_000;
+
+/// A file to store.
+pub struct TracedFile<'a> {
+    pub path: &'a Path,
+    pub hash: Digest,
+    pub size: u64,
+    pub is_executable: bool,
+}
+
+/// Recognizes the files that are recorded only by a salted hash.
+pub struct SecretFiles<'a> {
+    trial: &'a Trial<'a>,
+    masks: Option<&'a Masks>,
+    /// The files and directories from which the task's secrets are read.
+    sources: Vec<PathBuf>,
+}
+
+/// Finds the virtual environments inside a project, whose files are installed, not written.
+pub struct Installations<'a> {
+    project: &'a Path,
+    by_directory: HashMap<PathBuf, bool>,
+}
+
+impl<'a> SecretFiles<'a> {
+    pub fn new(trial: &'a Trial<'a>, masks: Option<&'a Masks>) -> Self {
+        let secrets = &trial.start.task.secrets;
+        let others = secrets.other_sources.iter().map(|(source, _)| source);
+        let names = std::iter::once(&secrets.source).chain(others).filter_map(|it| match it {
+            SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
+                Some(name)
+            }
+            _ => None,
+        });
+        let paths = names.filter(|name| !name.is_empty()).map(|name| trial.project.join(name));
+        let sources = run_as::impersonate(|| paths.map(|path| canonical(&path)).collect());
+        SecretFiles { trial, masks, sources }
+    }
+
+    /// Salts the state of a secret file. A larger input than any that is stored is not searched.
+    pub fn protect(&self, path: &TracedPath, state: &mut FileState, is_written: bool) {
+        if let FileState::File { hash, size, .. } = *state
+            && self.contains(path, is_written || size <= FILE_BYTES_MAX)
+        {
+            *state = FileState::Credential(self.trial.salt.hash(&hash.0));
+        }
+    }
+
+    fn contains(&self, path: &TracedPath, searches_content: bool) -> bool {
+        let root = if path.is_in_project() { self.trial.project } else { Path::new("/") };
+        let relative = path.as_path().strip_prefix("/").unwrap_or(path.as_path());
+        let location = root.join(relative);
+        let has_secret = |masks: &Masks| {
+            untrusted_files::open(&location).and_then(|file| masks.occur_in(file)).unwrap_or(true)
+        };
+        self.sources.iter().any(|source| location.starts_with(source))
+            || run_as::impersonate(|| is_credential(root, relative))
+            || searches_content && self.masks.is_some_and(has_secret)
+    }
+}
+
+impl<'a> Installations<'a> {
+    pub fn new(project: &'a Path) -> Self {
+        Installations { project, by_directory: HashMap::new() }
+    }
+
+    pub fn contains(&mut self, path: &TracedPath) -> bool {
+        let directories = path.as_path().ancestors().skip(1).filter(|it| *it != Path::new(""));
+        path.is_in_project()
+            && directories.into_iter().any(|directory| {
+                let is_environment = || {
+                    let has = |name| self.project.join(directory).join(name).exists();
+                    has("pyvenv.cfg") || has("conda-meta")
+                };
+                *self.by_directory.entry(directory.to_owned()).or_insert_with(is_environment)
+            })
+    }
+}
+
+impl Trial<'_> {
+    /// Stores the project files that the step wrote. Unless a hit `is_restorable` from them, large
+    /// ones are left out. `outputs` have what the step has stored already.
+    pub fn store_writes(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        writes: &[Write],
+        outputs: &[OutputValue],
+        is_restorable: bool,
+    ) -> Result<Option<Digest>, Error> {
+        let in_project = writes.iter().filter(|write| write.path.is_in_project());
+        let mut files: Vec<_> =
+            in_project.filter_map(|it| traced_file(&it.path, &it.state)).collect();
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let published = self.contents_of(outputs)?;
+        files.retain(|file| match published.get(&file.hash) {
+            // Unavailable after `store_copy: false`.
+            Some(content) => content.is_available(),
+            None => is_restorable || charge(&self.step.written_bytes, file.size),
+        });
+        let disposable = (!self.is_in_place()).then_some(self.project);
+        self.store_files(writer, &files, &published, disposable)
+    }
+
+    /// Stores the small project files that the step read, and that neither the snapshot nor an
+    /// earlier step provides. `inputs` are those that it does not share.
+    pub fn store_inputs(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        inputs: &[Input],
+        secret_files: &SecretFiles<'_>,
+    ) -> Result<Option<Digest>, Error> {
+        // A workspace has no other files.
+        if !self.is_in_place() {
+            return Ok(None);
+        }
+        let mut installations = Installations::new(self.project);
+        let mut files = Vec::new();
+        for Input { path, observed } in inputs.iter().filter(|input| input.path.is_in_project()) {
+            let hash = match observed {
+                Observation::State(FileState::File { hash, .. }) | Observation::Module(hash) => {
+                    *hash
+                }
+                _ => continue,
+            };
+            let recorded = self.snapshot().get(path.as_path()).and_then(|entry| entry.content());
+            if recorded.is_some_and(|it| it.hash == hash && it.is_available())
+                || lock(&self.run.written).contains(path)
+                || installations.contains(path)
+                || path.as_path().starts_with(".git")
+                || matches!(observed, Observation::Module(_)) && secret_files.contains(path, true)
+            {
+                continue;
+            }
+            files.extend(self.unchanged_since_submission(path, hash));
+        }
+        files.dedup_by_key(|file| file.path);
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let artifacts =
+            tree::overlay(self.workspaces, &self.start.scope.artifacts(), Path::new(""))?;
+        let artifacts: HashSet<(&Path, Digest)> =
+            artifacts.files().map(|it| (it.0, it.1.hash)).collect();
+        let directory = self.traced_directory();
+        files.retain(|file| {
+            let name = file.path.strip_prefix(directory.as_path()).unwrap_or(file.path);
+            !artifacts.contains(&(name, file.hash))
+                && (lock(&self.run.stored).contains_key(&file.hash)
+                    || charge(&self.step.input_bytes, file.size))
+        });
+        self.store_files(writer, &files, &HashMap::new(), None)
+    }
+
+    /// The file, if it still has this content and no step of the run can have written it.
+    fn unchanged_since_submission<'p>(
+        &self,
+        path: &'p TracedPath,
+        hash: Digest,
+    ) -> Option<TracedFile<'p>> {
+        let location = self.project.join(path.as_path());
+        let metadata = fs::symlink_metadata(&location).ok()?;
+        let changed_at = metadata.ctime().saturating_mul(1_000_000) + metadata.ctime_nsec() / 1_000;
+        if metadata.len() > FILE_BYTES_MAX || changed_at > self.start.name.origin.0 {
+            return None;
+        }
+        let (state, _) = self.workspaces.file_hashes().state(&location).ok()?;
+        traced_file(path, &state).filter(|file| file.hash == hash)
+    }
+
+    fn store_files(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        files: &[TracedFile<'_>],
+        published: &HashMap<Digest, FileContent>,
+        disposable: Option<&Path>,
+    ) -> Result<Option<Digest>, Error> {
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let known = |file: &TracedFile<'_>| {
+            published
+                .get(&file.hash)
+                .cloned()
+                .or_else(|| lock(&self.run.stored).get(&file.hash).cloned())
+        };
+        let known: Vec<FileContent> = files.iter().filter_map(known).collect();
+        let stored = writer.put_traced(self.project, files, &known, disposable)?;
+        if self.is_in_place() {
+            lock(&self.run.stored).extend(stored.tree.files().map(|(_, it)| (it.hash, it.clone())));
+        }
+        Ok(Some(stored.reference.root))
+    }
+
+    /// The files in the artifacts and values of a step, by hash.
+    fn contents_of(&self, outputs: &[OutputValue]) -> Result<HashMap<Digest, FileContent>, Error> {
+        let (mut files, mut trees) = (Vec::new(), Vec::new());
+        for OutputValue { key, value, .. } in outputs {
+            match Artifact::from_output(key, value) {
+                Some(Artifact::File(file)) => files.push(file.content()),
+                Some(Artifact::Tree(artifact)) => trees.push(artifact.tree.root),
+                None => data::references_in(value).for_each(|reference| match reference {
+                    DataRef::File { content, .. } => files.push(content),
+                    DataRef::Dir { tree, .. } => trees.push(tree.root),
+                    DataRef::Object { .. } => {}
+                }),
+            }
+        }
+        for root in trees {
+            let tree = Tree::load_root(self.workspaces, root)?;
+            files.extend(tree.files().map(|(_, content)| content.clone()));
+        }
+        Ok(files.into_iter().map(|content| (content.hash, content)).collect())
+    }
+}
+
+fn traced_file<'p>(path: &'p TracedPath, state: &FileState) -> Option<TracedFile<'p>> {
+    let FileState::File { hash, size, is_executable } = *state else { return None };
+    Some(TracedFile { path: path.as_path(), hash, size, is_executable })
+}
+
+/// Counts a file against the limits of its step. Returns false if it exceeds them.
+fn charge(used: &AtomicU64, size: u64) -> bool {
+    let add = |used: u64| Some(used + size).filter(|sum| *sum <= STEP_BYTES_MAX);
+    size <= FILE_BYTES_MAX && used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+}

@@ -1,0 +1,85 @@
+//! The lookups of a dry run, which change nothing and see the files that earlier hits would restore.
+
+use std::borrow::Cow;
+use std::path::Path;
+
+use dagmar_common::error::Error;
+use dagmar_common::lease::{OutputValue, StartTrial};
+use dagmar_storage::{ResultCache, code_snapshot};
+
+use super::ExecutorLink;
+use super::key::Trial;
+use super::lookup::{Lookup, outputs_of};
+use super::view::{PredictedFiles, StepView};
+use crate::stages::select_artifacts;
+use crate::stages::workspaces::Workspaces;
+
+/// What a step with `cache: true` would do.
+pub enum CachePrediction {
+    Hit(Vec<OutputValue>),
+    /// With the reasons; none if the step has no earlier result.
+    Miss(Vec<String>),
+}
+
+/// Predicts the steps of one local run, in the order in which they would start.
+pub struct CacheForecaster {
+    workspaces: Workspaces,
+    /// The changes to the project, or the copy that each step would start with.
+    files: Option<PredictedFiles>,
+}
+
+impl CacheForecaster {
+    /// For steps that this process would start in `project`.
+    pub fn new(project: &Path, blobs: &Path) -> CacheForecaster {
+        // No workspace is made.
+        let workspaces = Workspaces::in_place(project, &blobs.with_file_name("workspaces"), blobs);
+        let inherited =
+            workspaces.environment.get_or_init(|| std::env::vars_os().collect()).clone();
+        workspaces.cache.executor.get_or_init(|| ExecutorLink { inherited, ..Default::default() });
+        CacheForecaster { workspaces, files: None }
+    }
+
+    /// Fails if the step's files or values cannot be seen.
+    pub fn predict(&mut self, start: &StartTrial) -> Result<CachePrediction, Error> {
+        let workspaces = &self.workspaces;
+        if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
+            return Ok(CachePrediction::Miss(Vec::new()));
+        }
+        let (root, task) = (&workspaces.root, &start.task);
+        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        workspaces.secret_caches.for_trial(start).fetch_missing(task, root, environment);
+        let trial = Trial::new(workspaces, start, root)?;
+
+        let project = match (&mut self.files, start.code_snapshot) {
+            (Some(files), _) => files,
+            (files, None) => files.insert(PredictedFiles::default()),
+            (files, Some(code)) => {
+                files.insert(PredictedFiles::copy_of(&code_snapshot::load(workspaces, code)?))
+            }
+        };
+        let mut artifacts = Vec::new();
+        if !task.catalog.get.is_empty() {
+            let available = start.scope.artifacts();
+            artifacts = select_artifacts(workspaces, &task.catalog, &available, &|_| true)?;
+        }
+        let directory = trial.traced_directory();
+        if !project.is_copy {
+            artifacts.drain(..).for_each(|tree| project.unpack(&tree, directory.as_path()));
+        }
+        let mut files = Cow::Borrowed(&*project);
+        artifacts.iter().for_each(|tree| files.to_mut().unpack(tree, directory.as_path()));
+
+        let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
+            Lookup::Hit(hit) => hit,
+            Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
+        };
+        let store = workspaces.store()?;
+        if !trial.blobs_of(&hit)?.into_iter().all(|blob| store.contains(blob)) {
+            return Ok(CachePrediction::Miss(vec!["a file of the result was removed".to_owned()]));
+        }
+        if !project.is_copy {
+            project.apply(&hit.trace.writes);
+        }
+        Ok(CachePrediction::Hit(outputs_of(&hit.trace).to_vec()))
+    }
+}

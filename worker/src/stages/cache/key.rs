@@ -1,0 +1,405 @@
+//! The key of a trial.
+//!
+//! Its *fixed* parts are known before the step runs: the project, the definition, variables and
+//! secrets. A [`Selector`] names the others, such as the parameters that a function has asked for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
+use dagmar_common::data;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{
+    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand,
+};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{OutputValue, StartTrial};
+use dagmar_common::output::OutputKind;
+use dagmar_common::template::Template;
+use dagmar_common::value::Value;
+use dagmar_storage::Selector;
+use dagmar_storage::trace::{KeyPart, Salt, StepKey};
+use dagmar_storage::tree;
+use dagmar_supervisor::sync::lock;
+use dagmar_tracer::Observed;
+use serde_json::{Value as Json, json};
+
+use super::memo::{Fresh, RunMemo, StepMemo};
+use crate::container::local_image_digests;
+use crate::stages::Attempt;
+use crate::stages::catalog_get::parse_pattern;
+use crate::stages::workspaces::Workspaces;
+use crate::task::environment::{ParameterFile, gets_variables};
+use crate::task::{parameters, secrets, variables};
+use crate::virtual_environment::{self, VirtualEnvironment};
+
+/// Inherited variables that are never part of a key, because they describe the session or the run
+/// in which Dagmar was started. `*` matches any text.
+pub const SESSION_VARIABLES: &[&str] = &[
+    // The shell.
+    "PWD",
+    "OLDPWD",
+    "SHLVL",
+    "_",
+    "PS1",
+    "DIRENV_*",
+    "STARSHIP_*",
+    // The terminal.
+    "TERM",
+    "TERM_*",
+    "TERMINFO",
+    "COLORTERM",
+    "COLUMNS",
+    "LINES",
+    "GPG_TTY",
+    "TMUX*",
+    "STY",
+    "WINDOW",
+    "WINDOWID",
+    "GNOME_TERMINAL_*",
+    "KITTY_*",
+    "KONSOLE_*",
+    "VSCODE_*",
+    "WT_SESSION",
+    // The login.
+    "SSH_*",
+    "DISPLAY",
+    "WAYLAND_DISPLAY",
+    "XAUTHORITY",
+    "XDG_SESSION_*",
+    "DBUS_SESSION_BUS_ADDRESS",
+    "WSL_INTEROP",
+    // systemd.
+    "INVOCATION_ID",
+    "JOURNAL_STREAM",
+    "SYSTEMD_EXEC_PID",
+    // Dagmar's settings, and the identifiers of runs and spans.
+    "DAGMAR_*",
+    "RUNNABLE_RETRY_RUN_ID",
+    "TRACEPARENT",
+    "TRACESTATE",
+];
+
+/// Variables that Dagmar adds to a step's `env`, and that differ from run to run.
+const INJECTED_VARIABLES: [&str; 3] = ["MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN", PINNED_IMAGE_VARIABLE];
+
+/// Stands for a missing value, since no JSON text has this hash.
+const ABSENT: Digest = Digest([0; 32]);
+
+pub struct FixedKey {
+    task: Arc<Task>,
+    pub key: StepKey,
+    pub digest: Digest,
+    /// The key of the entry with the selectors of this command.
+    pub selectors_entry: Digest,
+}
+
+/// A traced trial, with what its worker remembers about it.
+pub struct Trial<'a> {
+    pub workspaces: &'a Workspaces,
+    pub start: &'a StartTrial,
+    /// The project, or the trial's copy of it.
+    pub project: &'a Path,
+    pub salt: Salt,
+    pub run: Arc<RunMemo>,
+    pub step: Arc<StepMemo>,
+}
+
+impl FixedKey {
+    /// The key of the entry with the results for these selected parts.
+    pub fn results_entry(&self, selected: &StepKey) -> Digest {
+        Digest::of(&[self.digest.0, selected.digest(|_| true).0].concat())
+    }
+
+    /// The whole key.
+    pub fn with(&self, selected: StepKey) -> StepKey {
+        let mut key = self.key.clone();
+        key.parts.extend(selected.parts);
+        key
+    }
+}
+
+impl<'a> Trial<'a> {
+    pub fn new(
+        workspaces: &'a Workspaces,
+        start: &'a StartTrial,
+        project: &'a Path,
+    ) -> Result<Self, Error> {
+        let (run, step) = workspaces.cache.memos.of(start);
+        Ok(Trial { workspaces, start, project, salt: workspaces.salt()?, run, step })
+    }
+
+    pub fn is_in_place(&self) -> bool {
+        self.workspaces.is_in_place(self.start)
+    }
+
+    /// The key of the entry with the latest results of the step at a path, whatever their keys.
+    pub fn history_entry(&self, path: &str) -> Digest {
+        digest_of(&json!(["history", &*self.start.project, path]))
+    }
+
+    pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {
+        // Copies of a project can differ in the files that hold secrets and requirements.
+        if !self.is_in_place() || self.start.preceding_steps.is_some() {
+            return self.compute_fixed_key().map(Arc::new);
+        }
+        let now = self.workspaces.cache.memos.now();
+        let known = lock(&self.step.fixed_key).as_ref().and_then(|it| it.get(now)).cloned();
+        if let Some(known) = known.filter(|it| Arc::ptr_eq(&it.task, &self.start.task)) {
+            return Ok(known);
+        }
+        let key = Arc::new(self.compute_fixed_key()?);
+        *lock(&self.step.fixed_key) = Some(Fresh::new(key.clone(), now));
+        Ok(key)
+    }
+
+    fn compute_fixed_key(&self) -> Result<FixedKey, Error> {
+        let Trial { workspaces, start, project, salt, .. } = self;
+        let task = &start.task;
+        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let mut parts = definition(task);
+        parts.insert(KeyPart::Project, Digest::of(start.project.as_bytes()));
+
+        // The worker reads the requirements, not the step, so no trace has them. A step whose
+        // environment or secrets cannot be resolved does not start.
+        let own_dir = workspaces.directory.parent().unwrap_or(project);
+        let cache_dir = virtual_environment::cache_dir(environment, own_dir);
+        let python = VirtualEnvironment::for_task(task, project, !self.is_in_place(), &cache_dir);
+        if let Ok(Some(python)) = python {
+            let interpreter = python.interpreter();
+            let name = interpreter.strip_prefix(&cache_dir).unwrap_or(&interpreter);
+            parts.insert(definition_part("python"), Digest::of(name.as_os_str().as_bytes()));
+        }
+        let secret_cache = workspaces.secret_caches.for_trial(start);
+        let found = secrets::look_up(task, environment, &secret_cache, [project, &workspaces.root]);
+        let found = found.unwrap_or_default().variables;
+        for name in task.secrets.exposed().filter(|name| !is_ignored(task, name)) {
+            let value = found.iter().find(|(found, _)| found == name);
+            let hash = value.map_or(ABSENT, |(_, value)| salt.hash(value));
+            parts.insert(KeyPart::Secret(name.clone()), hash);
+        }
+
+        // A container inherits nothing.
+        if task.environment.container.is_none() {
+            let declared = variables::declared_by(task);
+            let inherited = self.inherited_variables().iter();
+            let given = inherited.filter(|it| !declared.contains(it.0) && !is_ignored(task, it.0));
+            parts.extend(given.map(|(name, hash)| (KeyPart::Variable(name.clone()), *hash)));
+        }
+        if let Some(preceding) = &start.preceding_steps {
+            let hash = digest_of(&json!([&*preceding.state, &*preceding.failures]));
+            parts.insert(KeyPart::Variable("DAGMAR_FAILURES".to_owned()), salt.hash(&hash.0));
+        }
+
+        let key = StepKey { parts, salt: salt.id() };
+        let command = definition_part("command");
+        Ok(FixedKey {
+            task: task.clone(),
+            digest: key.digest(|_| true),
+            selectors_entry: key.digest(|part| *part == KeyPart::Project || *part == command),
+            key,
+        })
+    }
+
+    fn inherited_variables(&self) -> &BTreeMap<String, Digest> {
+        let cache = &self.workspaces.cache;
+        cache.variables.get_or_init(|| {
+            let inherited = cache.executor.get().into_iter().flat_map(|it| &it.inherited);
+            let hashed = inherited.map(|(name, value)| {
+                (name.to_string_lossy().into_owned(), self.salt.hash(value.as_bytes()))
+            });
+            let is_noise = |name: &str| SESSION_VARIABLES.iter().any(|it| matches(it, name));
+            hashed.filter(|(name, _)| !variables::is_reserved(name) && !is_noise(name)).collect()
+        })
+    }
+
+    /// The parts of the key on which an attempt has turned out to depend.
+    pub fn selector(&self, attempt: &Attempt, observed: &Observed) -> Selector {
+        let StartTrial { task, scope, name, .. } = self.start;
+        let has_read = |file| observed.private_reads.iter().any(|it| ParameterFile::of(it) == file);
+        let is_container = task.environment.container.is_some();
+        let sees_all = gets_variables(task)
+            || is_container
+            || observed.saw_all_values
+            || has_read(Some(ParameterFile::Parameters));
+        let lists = parameters::map_scope(scope, &name.maps);
+        let lists = lists.map(|map| parameters::lists(map, &name.maps)).unwrap_or_default();
+
+        let requests = lock(&attempt.requests);
+        let env = task.environment.env.iter().flat_map(|(_, text)| Template(text).placeholders());
+        let mut names: BTreeSet<&str> = env.map(|placeholder| placeholder.name()).collect();
+        names.extend(observed.values.iter().chain(&requests.parameters).map(String::as_str));
+        names.retain(|name| !sees_all || lists.contains_key(*name));
+        if has_read(Some(ParameterFile::Lists)) {
+            names.extend(lists.keys().map(|name| &**name));
+        }
+
+        let mut parts: Vec<KeyPart> = names.iter().map(|it| KeyPart::Value((*it).into())).collect();
+        parts.extend(sees_all.then_some(KeyPart::ValueNames));
+        parts.extend(is_container.then_some(KeyPart::Image));
+        parts.extend(requests.artifacts.iter().cloned().map(KeyPart::Artifacts));
+        parts.sort();
+        Selector(parts)
+    }
+
+    /// The hashes of the parts that a selector names. `outputs` are those of the attempt, if it has
+    /// run.
+    pub fn select(&self, selector: &Selector, outputs: &[OutputValue]) -> Result<StepKey, Error> {
+        let (scope, mut parts) = (&self.start.scope, BTreeMap::new());
+        for part in &selector.0 {
+            let hash = match part {
+                KeyPart::Value(name) => {
+                    scope.get(name).map_or(Ok(ABSENT), |value| self.hash_value(name, value))?
+                }
+                KeyPart::ValueNames => {
+                    let given = self.given_values();
+                    for (name, value) in &given {
+                        parts.insert(
+                            KeyPart::Value(name.to_string()),
+                            self.hash_value(name, value)?,
+                        );
+                    }
+                    digest_of(&given.keys().map(|name| &**name).collect())
+                }
+                KeyPart::Artifacts(pattern) => {
+                    let pattern = parse_pattern(pattern)?;
+                    tree::select(self.workspaces, &scope.artifacts(), &pattern)?.hash()
+                }
+                KeyPart::Image => digest_of(&json!(self.image(outputs))),
+                _ => {
+                    return Err(Error::new(Code::Damaged, format!("a cache entry selects {part}")));
+                }
+            };
+            parts.insert(part.clone(), hash);
+        }
+        Ok(StepKey { parts, salt: self.salt.id() })
+    }
+
+    /// The parameters of the step, without the lists of its maps.
+    fn given_values(&self) -> parameters::Parameters {
+        let mut given = parameters::Parameters::new();
+        parameters::for_each_given(self.start, &mut |name, value| {
+            if !OutputKind::File.matches(name) {
+                given.insert(name.clone(), value.clone());
+            }
+        });
+        given
+    }
+
+    fn hash_value(&self, name: &str, value: &Value) -> Result<Digest, Error> {
+        if let Some((known, hash)) = lock(&self.step.values).get(name)
+            && known.ptr_eq(value)
+        {
+            return Ok(*hash);
+        }
+        let identity = data::identity(&self.workspaces.resolve_large_values(value)?);
+        let hash = Digest::of(identity.raw_json().as_bytes());
+        lock(&self.step.values).insert(name.into(), (value.clone(), hash));
+        Ok(hash)
+    }
+
+    /// The digest of the image in which the attempt has run, or would run.
+    fn image(&self, outputs: &[OutputValue]) -> Option<String> {
+        let environment = &self.start.task.environment;
+        let name = environment.container.as_ref()?;
+        // Such a name identifies the image, even on a worker that has not pulled it.
+        if name.contains('@') {
+            return Some(name.clone());
+        }
+        let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
+        let used = outputs.iter().find(|it| it.key == key).map(|it| it.value.unquoted());
+        let pinned = environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
+        used.or_else(|| pinned.map(|(_, digest)| digest.clone()))
+            .or_else(|| local_image_digests(name).into_iter().next())
+    }
+
+    /// The declared type of each returned value, which decides how its text is read. Only a result
+    /// has the names, so these parts are compared instead of being looked up.
+    pub fn output_types<'o>(
+        &'o self,
+        outputs: &'o [OutputValue],
+    ) -> impl Iterator<Item = (KeyPart, Option<Digest>)> + 'o {
+        outputs.iter().filter_map(|output| {
+            let name = OutputKind::Parameter.name_in(&output.key)?;
+            let kind = Some(self.start.kinds.kind(name)).filter(|it| *it != ParameterKind::Any);
+            let hash = kind.map(|kind| Digest::of(kind.as_str().as_bytes()));
+            Some((KeyPart::Definition(format!("returns.{name}.type")), hash))
+        })
+    }
+}
+
+/// The parts of a task that can affect its result, by their keys in a pipeline file. Its name, its
+/// retries, its resources and its time limit cannot.
+fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
+    let mut parts = BTreeMap::new();
+    let mut add = |name: &str, json: Json| {
+        if !json.is_null() {
+            parts.insert(definition_part(name), digest_of(&json));
+        }
+    };
+    match &task.function {
+        Function::Noop => {}
+        Function::Process(TaskCommand::Argv(argv)) => add("command", json!(["argv", argv])),
+        Function::Process(TaskCommand::Script { text, shell }) => {
+            add("command", json!(["script", text]));
+            let shell = match shell {
+                Shell::Sh => json!("sh -e"),
+                Shell::Bash => json!("bash"),
+                Shell::ShNoErrexit => json!("sh"),
+                Shell::Custom(argv) => json!(argv),
+            };
+            add("shell", shell);
+        }
+        Function::Process(TaskCommand::Python(function)) => {
+            let PythonFunction { path, interpreter, import_as, is_reducer, .. } = function;
+            add("command", json!(["function", path, import_as, is_reducer]));
+            add("interpreter", json!(interpreter));
+        }
+        Function::Process(TaskCommand::Notebook(notebook)) => {
+            let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
+            add("command", json!(["notebook", path, import_as, output_path, output_tag]));
+            add("interpreter", json!(interpreter));
+        }
+    }
+    let (environment, catalog) = (&task.environment, &task.catalog);
+    for (name, value) in &environment.env {
+        if !INJECTED_VARIABLES.contains(&name.as_str()) && !is_ignored(task, name) {
+            add(&format!("env.{name}"), json!(value));
+        }
+    }
+    add("working_dir", json!(environment.working_dir));
+    add("executor", json!(environment.executor.as_ref().map(ToString::to_string)));
+    let returns = task.returns.iter();
+    let returns = returns.map(|it| json!([it.name, it.kind.as_str(), it.declared_type.as_str()]));
+    add("returns", returns.collect());
+    add("catalog", json!([catalog.get, catalog.put, catalog.is_optional, catalog.is_hash_only]));
+    // Otherwise a result for any value of a variable would pass for one without the variable.
+    let ignored = task.cache.as_ref().map(|policy| &policy.ignored_variables);
+    add("cache.ignore_env", json!(ignored.filter(|names| !names.is_empty())));
+    parts
+}
+
+fn definition_part(name: &str) -> KeyPart {
+    KeyPart::Definition(name.to_owned())
+}
+
+/// Only lists, texts and booleans are hashed, whose JSON has one form.
+fn digest_of(json: &Json) -> Digest {
+    Digest::of(json.to_string().as_bytes())
+}
+
+fn is_ignored(task: &Task, variable: &str) -> bool {
+    task.cache.iter().flat_map(|it| &it.ignored_variables).any(|it| matches(it, variable))
+}
+
+/// Whether a name matches a pattern in which `*` stands for any text.
+pub(super) fn matches(pattern: &str, name: &str) -> bool {
+    let Some((first, others)) = pattern.split_once('*') else { return pattern == name };
+    let (middle, last) = others.rsplit_once('*').unwrap_or(("", others));
+    let rest = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    rest.is_some_and(|rest| {
+        middle.split('*').try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    })
+}

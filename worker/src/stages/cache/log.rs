@@ -1,0 +1,57 @@
+//! The output of a cached attempt. Its blob holds log chunks without a fence and without times, so
+//! that equal output is stored once.
+
+use std::collections::VecDeque;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::LogRange;
+use dagmar_daemon::clock;
+use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
+use dagmar_storage::log_segments::{self, LogText};
+
+use crate::logs::segments::LogStore;
+
+/// Of a longer log, this much of the start and of the end is kept.
+const PART_BYTES_MAX: usize = 2 << 20;
+
+/// The blob for the output of an attempt.
+pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
+    let (mut body, mut tail) = (ChunkBuilder::new(Fence(0)), VecDeque::<LogText<Vec<u8>>>::new());
+    let (mut tail_bytes, mut omitted) = (0, 0);
+    let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
+        let text = LogText { at: None, ..text };
+        if body.len() < PART_BYTES_MAX {
+            return body.push(text);
+        }
+        tail_bytes += text.bytes.len();
+        tail.push_back(text.to_vec());
+        while tail_bytes > PART_BYTES_MAX
+            && let Some(first) = tail.pop_front()
+        {
+            tail_bytes -= first.bytes.len();
+            omitted += first.omitted_bytes + first.bytes.len() as u64;
+        }
+    });
+    read.map_err(|error| Error::new(Code::Storage, error.to_string()))?;
+    for LogText { stream, at, omitted_bytes, bytes } in tail {
+        let omitted_bytes = omitted_bytes + std::mem::take(&mut omitted);
+        body.push(LogText { stream, at, omitted_bytes, bytes: &bytes });
+    }
+    let mut blob = Vec::new();
+    body.seal_into(&mut blob);
+    Ok(blob)
+}
+
+/// Makes the output in a blob that of another attempt.
+pub fn replay(logs: &LogStore, fence: Fence, blob: &[u8]) -> Result<Option<LogRange>, Error> {
+    let opened = chunk::open_first(blob);
+    let (_, texts, _) =
+        opened.map_err(|error| Error::new(Code::Damaged, format!("the stored log {error}")))?;
+    let at = Some(clock::wall());
+    logs.start(fence);
+    texts.for_each(|text| logs.append(fence, LogText { at, ..text }));
+    let range = logs.finish(fence, 0, false).location;
+    logs.flush_sealed();
+    Ok(range)
+}

@@ -1,0 +1,434 @@
+//! The search for an earlier result, and what a hit repeats.
+//!
+//! The command of a step leads to selectors. Each completes the key, which leads to a few traces.
+//! The newest of them whose inputs are unchanged and whose writes can be repeated is a hit.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::data::{self, FileContent};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Task;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Outcome, OutputValue, StartTrial, TrialStatus};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_daemon::clock;
+use dagmar_storage::references::{BlobUse, References};
+use dagmar_storage::trace::{
+    Comparison, KeyPart, Restoration, SharedInputs, StepKey, Trace, TracedPath,
+};
+use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
+use dagmar_storage::{BlobSource, CachedResult, Selector};
+use dagmar_supervisor::sync::lock;
+use tracing::warn;
+
+use super::container::MountedFiles;
+use super::key::{FixedKey, Trial};
+use super::memo::Fresh;
+use super::view::StepView;
+use super::{insert_output, log};
+use crate::executor::spawn_failure_outcome;
+use crate::stages::workspaces::{Workspaces, error_text};
+
+/// A miss names this many reasons.
+pub const REASONS_MAX: usize = 20;
+/// A step remembers the verdicts on this many sets of shared inputs.
+const VERDICTS_MAX: usize = 16;
+
+/// Why a trial runs, and what is needed to record it afterwards.
+#[derive(Default)]
+pub struct Miss {
+    /// The earlier result to which the reasons refer.
+    pub(super) since: Option<CachedResult>,
+    pub(super) reasons: Vec<String>,
+    /// The digest of the fixed key, which must be the same when the step has ended.
+    pub(super) fixed_key: Option<Digest>,
+    /// What the step's container is given, or why that is unknown.
+    pub(super) mounted: Option<Result<MountedFiles, String>>,
+}
+
+/// A result that is valid for a trial.
+pub struct Hit {
+    pub result: CachedResult,
+    pub trace: Trace,
+    restoration: Restoration,
+}
+
+pub enum Lookup {
+    Hit(Box<Hit>),
+    Miss(Box<Miss>),
+}
+
+/// Why a result is not valid.
+type Reasons = Vec<String>;
+
+impl Workspaces {
+    /// On a cache hit, restores the step's files and returns its outcome. `project` is the
+    /// directory in which it would run.
+    pub fn cached_outcome(&self, start: &StartTrial, project: &Path) -> Option<Outcome> {
+        start.task.cache.as_ref()?;
+        let found = Trial::new(self, start, project).and_then(|trial| trial.hit_or_miss());
+        self.file_hashes().save();
+        let miss = match found {
+            Ok(Ok(outcome)) => return Some(outcome),
+            Ok(Err(miss)) => *miss,
+            Err(error) => {
+                let reason = error_text("the cache lookup failed", &error);
+                warn!("{reason}");
+                Miss { reasons: vec![reason], ..Miss::default() }
+            }
+        };
+        *lock(&self.attempts.register(start).cache_miss) = Some(miss);
+        None
+    }
+}
+
+impl Trial<'_> {
+    fn hit_or_miss(&self) -> Result<Result<Outcome, Box<Miss>>, Error> {
+        let StartTrial { name, task, .. } = self.start;
+        let fixed = self.fixed_key()?;
+        let mut miss = if name.attempt > 1 {
+            Box::new(Miss { reasons: vec!["a retry always runs".to_owned()], ..Miss::default() })
+        } else {
+            match self.look_up(&fixed, &StepView::of(self, None))? {
+                Lookup::Miss(miss) => miss,
+                Lookup::Hit(hit) => {
+                    let since = Some(hit.result.clone());
+                    let reason = match self.repeat(*hit) {
+                        Ok(outcome) => return Ok(Ok(outcome)),
+                        Err(error) => error_text("the result cannot be restored", &error),
+                    };
+                    Box::new(Miss { since, reasons: vec![reason], ..Miss::default() })
+                }
+            }
+        };
+        miss.fixed_key = Some(fixed.digest);
+        if task.environment.container.is_some() && task.environment.executor.is_none() {
+            miss.mounted = Some(MountedFiles::scan(self).map_err(|error| error.to_string()));
+        }
+        Ok(Err(miss))
+    }
+
+    /// Changes nothing.
+    pub fn look_up(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Lookup, Error> {
+        let mut closest: Option<(CachedResult, Reasons)> = None;
+        for selector in self.selectors(fixed)?.iter() {
+            let selected = self.select(selector, &[])?;
+            let results = self.workspaces.read_entry(fixed.results_entry(&selected))?.results;
+            let held = HeldContents { trial: self, results: &results, written: OnceCell::new() };
+            for result in &results {
+                let Some(trace) = self.load(result)? else { continue };
+                match self.validate(result, &trace, view, &held) {
+                    Ok(restoration) => {
+                        self.check_allowed(&selected)?;
+                        let result = result.clone();
+                        return Ok(Lookup::Hit(Box::new(Hit { result, trace, restoration })));
+                    }
+                    Err(reasons)
+                        if closest.as_ref().is_none_or(|it| reasons.len() < it.1.len()) =>
+                    {
+                        closest = Some((result.clone(), reasons));
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+        // The last result is what the user has in mind, even if an older one has the same key.
+        let explained = self.compare_with_latest(fixed, view, closest.is_some())?.or(closest);
+        let (since, reasons) = explained.unzip();
+        let mut reasons = reasons.unwrap_or_default();
+        reasons.truncate(REASONS_MAX);
+        Ok(Lookup::Miss(Box::new(Miss { since, reasons, ..Miss::default() })))
+    }
+
+    pub fn selectors(&self, fixed: &FixedKey) -> Result<Arc<[Selector]>, Error> {
+        let (key, now) = (fixed.selectors_entry, self.workspaces.cache.memos.now());
+        let known = lock(&self.step.selectors).as_ref().and_then(|it| it.get(now)).cloned();
+        if let Some((_, selectors)) = known.filter(|(known, _)| *known == key) {
+            return Ok(selectors);
+        }
+        let selectors: Arc<[Selector]> = self.workspaces.read_entry(key)?.selectors.into();
+        *lock(&self.step.selectors) = Some(Fresh::new((key, selectors.clone()), now));
+        Ok(selectors)
+    }
+
+    /// None if the trace was removed with its run, or is damaged.
+    fn load(&self, result: &CachedResult) -> Result<Option<Trace>, Error> {
+        match Trace::load(self.workspaces, result.trace) {
+            Err(it) if matches!(it.code, Code::NotFound | Code::Damaged | Code::BadProject) => {
+                Ok(None)
+            }
+            loaded => loaded.map(Some),
+        }
+    }
+
+    /// The last result of the step at a path.
+    pub fn latest(&self, path: &str) -> Result<Option<(CachedResult, Trace)>, Error> {
+        for result in self.workspaces.read_entry(self.history_entry(path))?.results {
+            if let Some(trace) = self.load(&result)? {
+                return Ok(Some((result, trace)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// What has changed since the last result of this step, or else of another item of its map.
+    fn compare_with_latest(
+        &self,
+        fixed: &FixedKey,
+        view: &StepView<'_>,
+        has_candidate: bool,
+    ) -> Result<Option<(CachedResult, Reasons)>, Error> {
+        let (path, any_item) = (&*self.start.name.path, wildcard_path(&self.start.name.path));
+        // An index may have held another item, whereas a candidate is for this one.
+        if has_candidate && any_item != path {
+            return Ok(None);
+        }
+        let mut latest = self.latest(path)?;
+        if latest.is_none() && any_item != path {
+            latest = self.latest(&any_item)?;
+        }
+        let Some((result, trace)) = latest else { return Ok(None) };
+        let is_selected = |part: &&KeyPart| {
+            matches!(
+                part,
+                KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
+            )
+        };
+        let selector = Selector(trace.key.parts.keys().filter(is_selected).cloned().collect());
+        let mut key = fixed.with(self.select(&selector, &[])?);
+        let types = self.output_types(outputs_of(&trace));
+        key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+
+        // A parameter that is new or gone is named itself.
+        let parts = trace.key.differences(&key).filter(|part| **part != KeyPart::ValueNames);
+        let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
+        reasons.extend(self.changed_files(&trace, view).err().unwrap_or_default());
+        if reasons.is_empty() && has_candidate {
+            return Ok(None);
+        }
+        if reasons.is_empty() {
+            let cause = not_cacheable(&self.start.task, &trace).map(|it| format!(": {it}"));
+            reasons.push(format!("the last result was not cached{}", cause.unwrap_or_default()));
+        }
+        Ok(Some((result, reasons)))
+    }
+
+    fn validate(
+        &self,
+        result: &CachedResult,
+        trace: &Trace,
+        view: &StepView<'_>,
+        held: &HeldContents<'_>,
+    ) -> Result<Restoration, Reasons> {
+        let task = &self.start.task;
+        // The policy may have been laxer when the result was stored.
+        if let Some(reason) = not_cacheable(task, trace) {
+            return Err(vec![reason]);
+        }
+        if let Some(ttl) = task.cache.as_ref().and_then(|policy| policy.ttl)
+            && clock::wall().since(result.started_at) > ttl
+        {
+            return Err(vec!["the result is older than the step's `ttl`".to_owned()]);
+        }
+        let mut types = self.output_types(outputs_of(trace));
+        if let Some((part, _)) = types.find(|(it, hash)| trace.key.parts.get(it) != hash.as_ref()) {
+            return Err(vec![format!("{part} changed")]);
+        }
+        self.changed_files(trace, view)?;
+
+        let is_held = |path: &TracedPath, hash| held.contains(path, hash);
+        let plan =
+            |writes, stored| Restoration::plan((writes, stored), view, Some(&self.salt), &is_held);
+        let planned = if self.is_in_place() {
+            let stored = trace.load_written_files(self.workspaces);
+            let stored =
+                stored.map_err(|it| vec![error_text("the result cannot be restored", &it)])?;
+            plan(&trace.writes, &stored)
+        } else {
+            // The workspace would be discarded with all that the step wrote in it.
+            let outside = trace.writes.iter().filter(|write| !write.path.is_in_project());
+            plan(&outside.cloned().collect::<Vec<_>>(), &Tree::default())
+        };
+        planned.map_err(|conflict| vec![conflict.to_string()])
+    }
+
+    fn changed_files(&self, trace: &Trace, view: &StepView<'_>) -> Result<(), Reasons> {
+        let mut comparison = trace.compare(view, Some(&self.salt));
+        let mut shared = Arc::default();
+        if let Some(blob) = trace.shared_inputs {
+            let verdict = self.compare_shared(blob, view);
+            let verdict = verdict.map_err(|it| vec![error_text("the trace is incomplete", &it)])?;
+            comparison.merge(verdict.1);
+            shared = verdict.0;
+        }
+        let added = self.added_matches(view, &[&trace.inputs, &shared.0], &trace.writes);
+        comparison.merge(Comparison { changes: added.take(REASONS_MAX).collect(), unknown: None });
+        if comparison.is_unchanged() {
+            return Ok(());
+        }
+        let unknown = comparison.unknown.iter().map(|path| format!("cannot check {path}"));
+        Err(comparison.changes.iter().map(ToString::to_string).chain(unknown).collect())
+    }
+
+    /// The lock makes concurrent items wait for one comparison.
+    fn compare_shared(
+        &self,
+        blob: Digest,
+        view: &StepView<'_>,
+    ) -> Result<(Arc<SharedInputs>, Comparison), Error> {
+        let (mut verdicts, now) = (lock(&self.step.verdicts), self.workspaces.cache.memos.now());
+        let inputs = match verdicts.get(&blob) {
+            Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
+            Some(known) => known.value.0.clone(),
+            None => Arc::new(SharedInputs::load(self.workspaces, blob)?),
+        };
+        let comparison = Comparison::of(&inputs.0, view, Some(&self.salt));
+        if verdicts.len() >= VERDICTS_MAX {
+            verdicts.clear();
+        }
+        // Another workspace has other files.
+        if self.is_in_place() || !inputs.0.iter().any(|input| input.path.is_in_project()) {
+            verdicts.insert(blob, Fresh::new((inputs.clone(), comparison.clone()), now));
+        }
+        Ok((inputs, comparison))
+    }
+
+    /// A result must not reveal data that this worker may not read.
+    fn check_allowed(&self, selected: &StepKey) -> Result<(), Error> {
+        let workspaces = self.workspaces;
+        for (part, hash) in selected.parts.iter().filter(|_| workspaces.remote.is_some()) {
+            if let KeyPart::Value(name) = part
+                && let Some(value) = self.start.scope.get(name)
+                && !lock(&self.step.allowed_values).contains(hash)
+            {
+                let value = workspaces.resolve_large_values(value)?;
+                data::references_in(&value).try_for_each(|it| workspaces.check_allowed(&it))?;
+                lock(&self.step.allowed_values).insert(*hash);
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the files and the log of a result.
+    fn repeat(&self, hit: Hit) -> Result<Outcome, Error> {
+        let workspaces = self.workspaces;
+        self.renew(self.blobs_of(&hit)?)?;
+        let Hit { result, trace, restoration } = hit;
+        let traced = trace.result.unwrap_or_default();
+        let log = traced.log.map(|blob| workspaces.read_blob(blob)).transpose()?;
+        restoration.apply(workspaces, self.project)?;
+        if self.is_in_place() {
+            lock(&self.run.written).extend(trace.writes.into_iter().map(|write| write.path));
+        }
+
+        let mut outcome = spawn_failure_outcome(self.start.fence, "", 0);
+        (outcome.status, outcome.outputs) = (TrialStatus::Succeeded, traced.outputs);
+        if self.is_in_place() {
+            outcome.outputs.retain(|output| !OutputKind::UnstoredFiles.matches(&output.key));
+        }
+        insert_output(&mut outcome, Trace::output(result.trace));
+        insert_output(&mut outcome, CacheStatus::Hit { from: result.reference() }.to_output());
+        if let Some((logs, log)) = workspaces.logs().zip(log) {
+            outcome.log = log::replay(logs, outcome.fence, &log)?;
+        }
+        Ok(outcome)
+    }
+
+    /// The blobs that the run would name after a hit, except those that it has renewed already.
+    pub fn blobs_of(&self, Hit { result, trace, .. }: &Hit) -> Result<Vec<Digest>, Error> {
+        let is_new = |blob: &Digest| !lock(&self.run.renewed).contains(blob);
+        let log = trace.result.as_ref().and_then(|result| result.log);
+        let mut blobs: BTreeSet<Digest> =
+            [Some(result.trace), trace.shared_inputs, log].into_iter().flatten().collect();
+        let mut add = |used: BlobUse| _ = blobs.insert(used.blob());
+        let mut references = References::new(self.workspaces, &mut add);
+        let trees = trace.written_files.into_iter().chain(trace.input_files);
+        trees.filter(is_new).try_for_each(|root| references.tree(root))?;
+        outputs_of(trace).iter().try_for_each(|it| references.value(&it.key, &it.value))?;
+        Ok(blobs.into_iter().filter(is_new).collect())
+    }
+
+    /// Fails unless the blobs exist, and keeps the removal of their run from deleting them before
+    /// this run names them.
+    fn renew(&self, blobs: Vec<Digest>) -> Result<(), Error> {
+        let store = self.workspaces.store()?;
+        if let Some(remote) = &self.workspaces.remote {
+            let expiring = remote.renew(&blobs)?;
+            self.workspaces.ensure_local(expiring.iter().copied())?;
+            remote.send(store, &expiring)?;
+        } else if let Some(blob) = blobs.iter().find(|blob| !store.renew(**blob)) {
+            return Err(Error::new(Code::NotFound, format!("blob {blob} was removed")));
+        }
+        lock(&self.run.renewed).extend(blobs);
+        Ok(())
+    }
+
+    /// The project of a run in place at its submission; empty if it was not stored.
+    pub fn snapshot(&self) -> &Tree {
+        self.run.snapshot.get_or_init(|| {
+            let root = self.start.in_place_snapshot;
+            root.and_then(|root| Tree::load_root(self.workspaces, root).ok()).unwrap_or_default()
+        })
+    }
+}
+
+/// Finds out whether the catalog has a content, so that a hit may overwrite a file with it.
+struct HeldContents<'a> {
+    trial: &'a Trial<'a>,
+    /// The other results of the step, one of which has probably left the file.
+    results: &'a [CachedResult],
+    written: OnceCell<HashMap<Digest, FileContent>>,
+}
+
+impl HeldContents<'_> {
+    fn contains(&self, path: &TracedPath, hash: Digest) -> bool {
+        let Trial { workspaces, run, .. } = self.trial;
+        let Ok(store) = workspaces.store() else { return false };
+        let is_intact = |content: Option<&FileContent>| {
+            content.is_some_and(|it| it.hash == hash && ContentReader::new(store).read(it).is_ok())
+        };
+        // The last search reads every listing in the catalog.
+        let packed = || run.packed.get_or_init(|| StoredContents::new(store).into_packed());
+        hash == Digest::of(b"")
+            || store.read(hash).is_ok()
+            || is_intact(lock(&run.stored).get(&hash))
+            || is_intact(self.trial.snapshot().get(path.as_path()).and_then(|it| it.content()))
+            || is_intact(self.written().get(&hash))
+            || is_intact(packed().get(&hash))
+    }
+
+    fn written(&self) -> &HashMap<Digest, FileContent> {
+        self.written.get_or_init(|| {
+            let Trial { workspaces, start, .. } = self.trial;
+            let history = workspaces.read_entry(self.trial.history_entry(&start.name.path));
+            let latest = history.unwrap_or_default().results;
+            let trees = self.results.iter().chain(latest.first()).filter_map(|result| {
+                Trace::load(*workspaces, result.trace).ok()?.load_written_files(*workspaces).ok()
+            });
+            let entries = trees.flat_map(Tree::into_entries);
+            entries.filter_map(|it| it.content().map(|it| (it.hash, it.clone()))).collect()
+        })
+    }
+}
+
+pub fn outputs_of(trace: &Trace) -> &[OutputValue] {
+    trace.result.as_ref().map_or(&[], |result| &result.outputs)
+}
+
+/// Why the observations in a trace do not determine the result of a task.
+pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
+    if let Some(doubt) = trace.doubts.first() {
+        return Some(doubt.to_string());
+    }
+    let allows_network = task.cache.as_ref().is_some_and(|policy| policy.allows_network());
+    let address = trace.connections.first().filter(|_| !allows_network)?;
+    Some(format!(
+        "the step used the network ({address}); set `cache: {{network: ignore}}` or a `ttl` to \
+         cache it anyway"
+    ))
+}

@@ -1,0 +1,125 @@
+//! What a worker remembers about a run and its steps, so that the items of a map share their work.
+//!
+//! Everything here can be computed again.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use dagmar_common::data::FileContent;
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::lease::StartTrial;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::value::Value;
+use dagmar_storage::Selector;
+use dagmar_storage::trace::{Comparison, SharedInputs, TracedPath};
+use dagmar_storage::tree::Tree;
+use dagmar_supervisor::sync::lock;
+
+use super::key::FixedKey;
+
+/// What was read from the host is trusted for this long, unless a process ends.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+/// A table with more entries starts anew.
+const RUNS_MAX: usize = 16;
+const STEPS_MAX: usize = 64;
+
+#[derive(Default)]
+pub struct Memos {
+    /// A retry has another origin, and other files.
+    runs: Mutex<HashMap<(RunNo, i64), Arc<RunMemo>>>,
+    processes_ended: AtomicU64,
+}
+
+#[derive(Default)]
+pub struct RunMemo {
+    /// By path, with `*` for every item.
+    steps: Mutex<HashMap<String, Arc<StepMemo>>>,
+    /// The project at submission.
+    pub snapshot: OnceLock<Tree>,
+    /// The project files that traced steps have written, or would have without a hit.
+    pub written: Mutex<HashSet<TracedPath>>,
+    /// The files that traces of the run have stored, by hash.
+    pub stored: Mutex<HashMap<Digest, FileContent>>,
+    /// The packed files of the whole catalog, by hash.
+    pub packed: OnceLock<HashMap<Digest, FileContent>>,
+    /// Blobs whose retention has been restarted for this run.
+    pub renewed: Mutex<HashSet<Digest>>,
+}
+
+#[derive(Default)]
+pub struct StepMemo {
+    pub fixed_key: Mutex<Option<Fresh<Arc<FixedKey>>>>,
+    /// With the key of their entry.
+    pub selectors: Mutex<Option<Fresh<(Digest, Arc<[Selector]>)>>>,
+    /// The last value of each name, with its hash.
+    pub values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
+    /// The hashes of values whose data this worker may read.
+    pub allowed_values: Mutex<HashSet<Digest>>,
+    /// Sets of shared inputs by their blob, with how they compare to the files.
+    pub verdicts: Mutex<HashMap<Digest, Fresh<(Arc<SharedInputs>, Comparison)>>>,
+    /// The shared inputs of the last trace.
+    pub shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
+    /// The size of the files that were stored without being needed for a hit.
+    pub input_bytes: AtomicU64,
+    pub written_bytes: AtomicU64,
+}
+
+/// A value that depends on the state of the host.
+pub struct Fresh<T> {
+    pub value: T,
+    read_at: Moment,
+}
+
+#[derive(Clone, Copy)]
+pub struct Moment {
+    time: Instant,
+    processes_ended: u64,
+}
+
+impl Memos {
+    /// The process may have changed any file.
+    pub fn note_process_end(&self) {
+        self.processes_ended.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn now(&self) -> Moment {
+        Moment {
+            time: Instant::now(),
+            processes_ended: self.processes_ended.load(Ordering::SeqCst),
+        }
+    }
+
+    pub(super) fn of(&self, start: &StartTrial) -> (Arc<RunMemo>, Arc<StepMemo>) {
+        let run = entry(&self.runs, (start.name.run, start.name.origin.0), RUNS_MAX);
+        let step = entry(&run.steps, wildcard_path(&start.name.path), STEPS_MAX);
+        (run, step)
+    }
+}
+
+impl<T> Fresh<T> {
+    /// `read_at` is a moment before the value was read.
+    pub fn new(value: T, read_at: Moment) -> Self {
+        Fresh { value, read_at }
+    }
+
+    pub fn get(&self, now: Moment) -> Option<&T> {
+        let is_fresh = now.processes_ended <= self.read_at.processes_ended
+            && now.time.saturating_duration_since(self.read_at.time) < FRESH_FOR;
+        is_fresh.then_some(&self.value)
+    }
+}
+
+fn entry<K: Eq + Hash, V: Default>(
+    table: &Mutex<HashMap<K, Arc<V>>>,
+    key: K,
+    max: usize,
+) -> Arc<V> {
+    let mut table = lock(table);
+    if table.len() >= max && !table.contains_key(&key) {
+        table.clear();
+    }
+    table.entry(key).or_default().clone()
+}

@@ -1,0 +1,118 @@
+//! The cache, and the traces on which it rests (decisions 0059 and 0060).
+//!
+//! Before a step with `cache: true` starts, [`lookup`] searches for a trace that has its [`key`] and
+//! whose inputs are unchanged, and repeats that result. After any traced step, [`record`] stores
+//! its trace, and enters it in the cache unless something is in doubt.
+
+mod container;
+mod contents;
+mod forecast;
+mod key;
+mod log;
+mod lookup;
+mod memo;
+mod put_inputs;
+mod record;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+pub(super) use contents::TracedFile;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Outcome, OutputValue};
+use dagmar_common::limits::OUTCOME_BYTES_MAX;
+use dagmar_storage::trace::{FileHashes, Salt};
+use dagmar_storage::{CacheEntry, ResultCache};
+pub use forecast::{CacheForecaster, CachePrediction};
+pub use key::SESSION_VARIABLES;
+pub(super) use lookup::Miss;
+use memo::Memos;
+
+use super::workspaces::Workspaces;
+use crate::logs::segments::LogStore;
+
+/// The room that the outcome of a traced step keeps for its trace and its cache status.
+pub(super) const OUTCOME_RESERVE_BYTES: usize = 1 << 10;
+/// Beside the blob store.
+const FILE_HASHES_DIR: &str = "file-hashes";
+
+/// What the cache needs to know about the executor.
+#[derive(Clone, Default)]
+pub struct ExecutorLink {
+    /// The variables that steps inherit.
+    pub inherited: Vec<(OsString, OsString)>,
+    pub logs: Option<Arc<LogStore>>,
+    /// Steps run on a terminal, where a debugger may need ptrace, and are therefore not traced.
+    pub has_terminal: bool,
+}
+
+/// The cache's part of a worker.
+#[derive(Default)]
+pub struct CacheState {
+    pub(super) executor: OnceLock<ExecutorLink>,
+    pub(super) memos: Memos,
+    salt: OnceLock<Salt>,
+    /// The salted hashes of the inherited variables that can be part of a key.
+    variables: OnceLock<BTreeMap<String, Digest>>,
+    hashes: OnceLock<FileHashes>,
+}
+
+impl Workspaces {
+    fn read_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
+        match &self.remote {
+            Some(remote) => remote.cache_entry(key),
+            None => ResultCache::next_to(&self.blobs).read(key),
+        }
+    }
+
+    fn salt(&self) -> Result<Salt, Error> {
+        if let Some(salt) = self.cache.salt.get() {
+            return Ok(*salt);
+        }
+        let shared = self.remote.as_ref().map(|remote| remote.cache_salt()).transpose()?.flatten();
+        let salt = shared.map_or_else(|| ResultCache::next_to(&self.blobs).salt(), Ok)?;
+        Ok(*self.cache.salt.get_or_init(|| salt))
+    }
+
+    /// Call it with the worker's own rights, and the result with those of the task user.
+    fn file_hashes(&self) -> &FileHashes {
+        let directory = || self.blobs.with_file_name(FILE_HASHES_DIR);
+        self.cache.hashes.get_or_init(|| FileHashes::loaded_from(&directory()))
+    }
+
+    fn logs(&self) -> Option<&LogStore> {
+        self.cache.executor.get()?.logs.as_deref()
+    }
+
+    /// The canonical directories of this worker. What a step finds in them belongs to one attempt.
+    fn private_dirs(&self) -> Vec<PathBuf> {
+        let Some(own) = self.directory.parent() else { return Vec::new() };
+        let own = canonical(own);
+        if self.remote.is_none() {
+            return vec![own];
+        }
+        // A daemon's directory also holds the home of the task user.
+        ["workspaces", "scratch", "inputs", "tasks", "python"].map(|name| own.join(name)).into()
+    }
+}
+
+fn canonical(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// Adds an output in its place. Returns false if the outcome has no room for it.
+fn insert_output(outcome: &mut Outcome, output: OutputValue) -> bool {
+    let index = outcome.outputs.partition_point(|other| other.key < output.key);
+    outcome.outputs.insert(index, output);
+    let fits = outcome.bytes() <= OUTCOME_BYTES_MAX;
+    if !fits {
+        outcome.outputs.remove(index);
+    }
+    fits
+}

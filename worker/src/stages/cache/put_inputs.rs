@@ -1,0 +1,119 @@
+//! The files that match a step's `put` without having been written by it.
+//!
+//! They are part of its result, but the worker reads them, so the tracer does not see them.
+
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_storage::trace::{Change, FileState, FileView, Input, Observation, TracedPath, Write};
+use dagmar_storage::tree::Found;
+
+use super::canonical;
+use super::key::Trial;
+use super::view::StepView;
+use crate::run_as;
+use crate::stages::matches::{Match, Matches};
+use crate::stages::task_directory;
+
+impl Trial<'_> {
+    /// The matches of `patterns` that are neither written nor read yet, as inputs.
+    pub fn put_inputs<'p>(
+        &self,
+        patterns: impl Iterator<Item = &'p str>,
+        inputs: &[Input],
+        writes: &[Write],
+    ) -> Vec<Input> {
+        let view = StepView::of(self, None);
+        let paths = self.unknown_matches(patterns, &view, &[inputs], writes).into_iter();
+        let observe = |path| Some(Input { observed: Observation::State(view.state(&path)?), path });
+        paths.filter_map(observe).collect()
+    }
+
+    /// The files that the step would put now, and that a trace does not have.
+    pub fn added_matches(
+        &self,
+        view: &StepView<'_>,
+        inputs: &[&[Input]],
+        writes: &[Write],
+    ) -> impl Iterator<Item = Change> + use<> {
+        let patterns = self.start.task.catalog.put.iter().map(String::as_str);
+        self.unknown_matches(patterns, view, inputs, writes).into_iter().map(Change::Added)
+    }
+
+    /// The directory of the step, as traces name it.
+    pub fn traced_directory(&self) -> TracedPath {
+        if self.start.task.environment.working_dir.is_none() {
+            return TracedPath::default();
+        }
+        let directory = task_directory(&self.start.task, self.project);
+        run_as::impersonate(|| TracedPath::within(&canonical(self.project), &canonical(&directory)))
+    }
+
+    fn unknown_matches<'p>(
+        &self,
+        patterns: impl Iterator<Item = &'p str>,
+        view: &StepView<'_>,
+        inputs: &[&[Input]],
+        writes: &[Write],
+    ) -> Vec<TracedPath> {
+        let written = |path: &TracedPath| {
+            let index = writes.binary_search_by(|write| write.path.cmp(path)).ok()?;
+            Some(&writes[index].state)
+        };
+        let is_input = |inputs: &[Input], path: &TracedPath| {
+            let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
+            let mut same = rest.iter().take_while(|input| input.path == *path);
+            // A module may have come from the snapshot instead of the disk.
+            same.any(|input| !matches!(input.observed, Observation::Module(_)))
+        };
+        let is_known = |path: &TracedPath| {
+            written(path).is_some() || inputs.iter().any(|it| is_input(it, path))
+        };
+
+        let mut unknown = Vec::new();
+        for pattern in patterns.filter_map(|text| PathPattern::new(text).ok()) {
+            let directory = self.traced_directory();
+            let traced = |path: &Path| {
+                TracedPath::new(directory.as_path().join(path).components().collect::<PathBuf>())
+            };
+            let base = traced(Path::new(pattern.base()));
+            if matches!(written(&base), Some(FileState::File { .. })) {
+                continue;
+            }
+            let predicted = view.predicted.into_iter().flat_map(|it| it.below(&base));
+            let predicted = predicted.filter(|(path, state)| {
+                let relative = path.as_path().strip_prefix(directory.as_path());
+                state.hash().is_some() && relative.is_ok_and(|it| pattern.matches(it))
+            });
+            unknown.extend(predicted.map(|(path, _)| path.clone()));
+
+            // If the search fails, so does `put`.
+            let on_disk = self.project.join(directory.as_path());
+            let matches = Matches::new(&pattern, &on_disk, false).into_iter().flatten();
+            for found in matches.map_while(Result::ok) {
+                let path = traced(&found.path);
+                let is_hidden = view.predicted.is_some_and(|it| it.state(&path).is_some());
+                let is_plain_file = || view.state(&path).is_some_and(|it| it.hash().is_some());
+                if !(is_hidden || is_known(&path) && is_plain_file()) {
+                    unknown.extend(self.resolve(&on_disk, &found));
+                }
+            }
+        }
+        unknown.retain(|path| !is_known(path));
+        unknown.sort_unstable();
+        unknown.dedup();
+        unknown
+    }
+
+    /// The path whose state `put` would store, without links above it.
+    fn resolve(&self, directory: &Path, Match { path, found }: &Match) -> Option<TracedPath> {
+        let path = directory.join(path);
+        run_as::impersonate(|| {
+            let resolved = match found {
+                Found::Link(_) => path.parent()?.canonicalize().ok()?.join(path.file_name()?),
+                _ => path.canonicalize().ok()?,
+            };
+            Some(TracedPath::within(&canonical(self.project), &resolved))
+        })
+    }
+}

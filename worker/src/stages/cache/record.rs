@@ -1,0 +1,359 @@
+//! Stores the trace of an ended attempt, and enters its result in the cache.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Function, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Outcome, OutputValue, TrialStatus};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::step_path::format_step_path;
+use dagmar_storage::trace::{
+    Doubt, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult, Write,
+};
+use dagmar_storage::tree::BlobSink;
+use dagmar_storage::{CacheEntry, CachedResult, ResultCache};
+use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::sync::lock;
+use dagmar_tracer::{Layout, Observed};
+use tracing::warn;
+
+use super::container::MountedFiles;
+use super::contents::{Installations, SecretFiles};
+use super::key::Trial;
+use super::lookup::{Miss, not_cacheable};
+use super::view::StepView;
+use super::{canonical, insert_output, log};
+use crate::run_as;
+use crate::stages::catalog_put::OutputWriter;
+use crate::stages::workspaces::{Workspaces, error_text};
+use crate::stages::{Attempt, EndedTrial, Workspace};
+use crate::task::outputs::report_path;
+
+/// A longer reason is cut off.
+const REASON_CHARS_MAX: usize = 300;
+
+/// A traced attempt between the end of its process and the storing of its trace.
+pub struct Recording {
+    attempt: Arc<Attempt>,
+    /// The canonical directory in which it ran.
+    project: PathBuf,
+    /// None unless this daemon has looked it up.
+    miss: Option<Miss>,
+    observed: Observed,
+}
+
+impl Workspaces {
+    /// Finds out what a traced attempt has read and written. Call it before anything changes its
+    /// directory.
+    pub fn observe(&self, outcome: &Outcome, ended: &EndedTrial) -> Option<Recording> {
+        let attempt = ended.task.is_traced().then(|| self.attempts.get(outcome.fence))??;
+        let project = canonical(ended.workspace.as_ref().map_or(&*self.root, Workspace::path));
+        let miss = lock(&attempt.cache_miss).take();
+        let observed = match Trial::new(self, &attempt.start, &project) {
+            Ok(trial) => trial.observe(outcome, ended, miss.as_ref()),
+            Err(error) => not_traced(error.to_string()),
+        };
+        Some(Recording { attempt, project, miss, observed })
+    }
+
+    /// Adds its trace and its cache status to the outcome of a published attempt. A failure to
+    /// store them does not fail the step.
+    pub fn record(
+        &self,
+        recording: Recording,
+        outcome: &mut Outcome,
+        ended: &EndedTrial,
+        is_awaited: &AtomicBool,
+    ) {
+        let Recording { attempt, project, miss, observed } = recording;
+        let recorded = Trial::new(self, &attempt.start, &project).and_then(|trial| {
+            let masks = ended.masks.as_deref();
+            let recorder = Recorder { trial: &trial, attempt: &attempt, masks, is_awaited };
+            recorder.record(observed, miss.as_ref(), outcome)
+        });
+        self.file_hashes().save();
+        let not_stored = recorded.unwrap_or_else(|error| {
+            let reason = error_text("cannot store the trace", &error);
+            warn!("{}: {reason}", format_step_path(&attempt.start.name.path));
+            Some(reason)
+        });
+        if ended.task.cache.is_none() || outcome.status != TrialStatus::Succeeded {
+            return;
+        }
+        let display = |text: &String| -> String {
+            let masked = ended.masks.as_ref().map(|masks| masks.mask_str(text));
+            masked.as_ref().unwrap_or(text).chars().take(REASON_CHARS_MAX).collect()
+        };
+        let Miss { since, reasons, .. } = miss.unwrap_or_default();
+        let status = |count: usize| CacheStatus::Miss {
+            since: since.as_ref().map(CachedResult::reference),
+            reasons: reasons.iter().take(count).map(display).collect(),
+            not_stored: not_stored.as_ref().map(display),
+        };
+        // The outputs of the step may leave little room.
+        let mut counts = (0..=reasons.len()).rev();
+        counts.any(|count| insert_output(outcome, status(count).to_output()));
+    }
+}
+
+impl Trial<'_> {
+    fn observe(&self, outcome: &Outcome, ended: &EndedTrial, miss: Option<&Miss>) -> Observed {
+        let (workspaces, task) = (self.workspaces, &*self.start.task);
+        let mut observed = if workspaces.cache.executor.get().is_some_and(|it| it.has_terminal) {
+            not_traced("it ran on a terminal")
+        } else if task.environment.executor.is_some() {
+            not_traced("an executor plugin started it")
+        } else if task.environment.container.is_some() {
+            self.observe_container(miss.and_then(|miss| miss.mounted.as_ref()))
+        } else {
+            let state = workspaces.blobs.parent().map(canonical);
+            let layout = Layout {
+                project: self.project.to_owned(),
+                private: workspaces.private_dirs(),
+                state: state.filter(|state| state.starts_with(self.project)),
+            };
+            let (report, hashes) = (report_path(&ended.output), workspaces.file_hashes());
+            run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes))
+        };
+        let requested = outcome.outputs.iter();
+        let requested = requested.filter_map(|it| OutputKind::FileRequest.name_in(&it.key));
+        let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
+        if !observed.doubts.iter().any(|doubt| matches!(doubt, Doubt::NotTraced(_))) {
+            let put = self.put_inputs(patterns, &observed.inputs, &observed.writes);
+            observed.inputs.extend(put);
+        }
+        observed.inputs.sort_unstable();
+        observed
+    }
+
+    fn observe_container(&self, before: Option<&Result<MountedFiles, String>>) -> Observed {
+        let Some(before) = before else { return not_traced("it ran in a container") };
+        let after = MountedFiles::scan(self).map_err(|error| error.to_string());
+        match (before, &after) {
+            (Ok(before), Ok(after)) => {
+                let previous = self.latest(&self.start.name.path).ok().flatten();
+                before.observe(after, previous.as_ref().map(|(_, trace)| trace))
+            }
+            (Err(reason), _) | (_, Err(reason)) => {
+                not_traced(format!("cannot list the directory of its container: {reason}"))
+            }
+        }
+    }
+}
+
+struct Recorder<'a> {
+    trial: &'a Trial<'a>,
+    attempt: &'a Attempt,
+    masks: Option<&'a Masks>,
+    is_awaited: &'a AtomicBool,
+}
+
+impl Recorder<'_> {
+    /// Returns why the result was not cached.
+    fn record(
+        &self,
+        observed: Observed,
+        miss: Option<&Miss>,
+        outcome: &mut Outcome,
+    ) -> Result<Option<String>, Error> {
+        let (trial, workspaces) = (self.trial, self.trial.workspaces);
+        let (task, name) = (&trial.start.task, &trial.start.name);
+        let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        let (fixed, selector) = (trial.fixed_key()?, trial.selector(self.attempt, &observed));
+        let selected = trial.select(&selector, &outcome.outputs)?;
+        let results_entry = fixed.results_entry(&selected);
+
+        let Observed { inputs, writes, connections, doubts, .. } = observed;
+        let key = fixed.with(selected);
+        let mut trace = Trace { key, inputs, writes, connections, doubts, ..Trace::default() };
+        let types = trial.output_types(&outcome.outputs);
+        trace.key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+        let (secret_files, last_shared) = (SecretFiles::new(trial, self.masks), self.last_shared());
+        self.protect_secrets(&mut trace, &secret_files, &last_shared);
+
+        let mut not_stored = match miss.map(|miss| miss.fixed_key) {
+            None => Some("the worker restarted while the step ran".to_owned()),
+            Some(Some(before)) if before != fixed.digest => {
+                Some("a secret or the requirements changed while the step ran".to_owned())
+            }
+            Some(_) => not_cacheable(task, &trace).or(self.private_output(&outcome.outputs)?),
+        };
+        let is_cacheable = has_succeeded && task.cache.is_some() && not_stored.is_none();
+
+        let mut writer = OutputWriter::new(workspaces.store()?);
+        let shared = self.split_shared(&mut trace.inputs, &last_shared);
+        if !shared.0.is_empty() {
+            trace.shared_inputs = Some(put_bytes(&mut writer, shared.to_bytes())?);
+        }
+        // A cluster never restores files.
+        let is_restorable = is_cacheable && workspaces.remote.is_none();
+        match trial.store_writes(&mut writer, &trace.writes, &outcome.outputs, is_restorable) {
+            Ok(root) => trace.written_files = root,
+            Err(error) => {
+                not_stored.get_or_insert(error_text("cannot store the step's files", &error));
+            }
+        }
+        match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
+            Ok(root) => trace.input_files = root,
+            Err(error) => warn!("{}", error_text("cannot store the inputs of a step", &error)),
+        }
+        if has_succeeded {
+            let logs = workspaces.logs().zip(outcome.log.as_ref());
+            let log = logs.map(|(logs, range)| log::capture(logs, range)).transpose()?;
+            let log = log.map(|bytes| put_bytes(&mut writer, bytes)).transpose()?;
+            trace.result = Some(TracedResult { outputs: outcome.outputs.clone(), log });
+        }
+        let blob = put_bytes(&mut writer, trace.to_bytes())?;
+        workspaces.upload(&writer.commit()?, self.is_awaited)?;
+        insert_output(outcome, Trace::output(blob));
+        if trial.is_in_place() {
+            lock(&trial.run.written).extend(trace.writes.into_iter().map(|write| write.path));
+        }
+        if !has_succeeded {
+            return Ok(None);
+        }
+
+        let result = CachedResult {
+            trace: blob,
+            run: name.run_id.clone(),
+            step: name.path.to_string(),
+            started_at: outcome.started_at,
+            selectors: fixed.selectors_entry,
+        };
+        let entry = CacheEntry { results: vec![result], selectors: Vec::new() };
+        let mut entries = vec![(trial.history_entry(&name.path), entry.clone())];
+        // The entry for all items says which inputs they share.
+        let any_item = wildcard_path(&name.path);
+        let previous = lock(&trial.step.shared_inputs).replace(shared.clone());
+        if any_item != *name.path && previous.is_none_or(|previous| previous != shared) {
+            entries.push((trial.history_entry(&any_item), entry.clone()));
+        }
+        if is_cacheable && not_stored.is_none() {
+            entries.push((results_entry, entry));
+            if !trial.selectors(&fixed)?.contains(&selector) {
+                let entry = CacheEntry { results: Vec::new(), selectors: vec![selector] };
+                entries.push((fixed.selectors_entry, entry));
+            }
+        }
+        let added = match &workspaces.remote {
+            Some(remote) => remote.add_cache_entries(outcome.fence, entries),
+            None => ResultCache::next_to(&workspaces.blobs).add(entries),
+        };
+        // The next item must see a new selector.
+        *lock(&trial.step.selectors) = None;
+        Ok(not_stored.or(added.err().map(|it| error_text("cannot write the cache entry", &it))))
+    }
+
+    /// Leaves no secret in a trace, and no hash from which one could be guessed.
+    fn protect_secrets(&self, trace: &mut Trace, files: &SecretFiles<'_>, checked: &SharedInputs) {
+        if let Some(masks) = self.masks {
+            self.reread_notebook(&mut trace.writes);
+            let has_secret = |path: &TracedPath| {
+                let bytes = path.as_path().as_os_str().as_encoded_bytes();
+                masks.mask_bytes(bytes) != bytes
+            };
+            if trace.writes.iter().any(|write| has_secret(&write.path)) {
+                (trace.inputs, trace.writes) = Default::default();
+                trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
+            }
+        }
+        for Write { path, state, .. } in &mut trace.writes {
+            files.protect(path, state, true);
+        }
+        for input in trace.inputs.iter_mut().filter(|it| checked.0.binary_search(it).is_err()) {
+            if let Observation::State(state) = &mut input.observed {
+                files.protect(&input.path, state, false);
+            }
+        }
+        trace.inputs.sort_unstable();
+    }
+
+    /// Publishing has masked the secrets in an executed notebook.
+    fn reread_notebook(&self, writes: &mut [Write]) {
+        let trial = self.trial;
+        let Function::Process(TaskCommand::Notebook(notebook)) = &trial.start.task.function else {
+            return;
+        };
+        let location = crate::stages::task_directory(&trial.start.task, trial.project);
+        let location = run_as::impersonate(|| canonical(&location.join(&notebook.output_path)));
+        let path = TracedPath::within(trial.project, &location);
+        if let Some(write) = writes.iter_mut().find(|write| write.path == path)
+            && let Some(state) = StepView::of(trial, None).state(&path)
+        {
+            write.state = state;
+        }
+    }
+
+    /// Why the outputs would mean nothing in another run.
+    fn private_output(&self, outputs: &[OutputValue]) -> Result<Option<String>, Error> {
+        let workspaces = self.trial.workspaces;
+        let mut directories = workspaces.private_dirs();
+        // Steps are given these paths in the form in which the worker has them.
+        let given = ["workspaces", "scratch", "inputs"];
+        directories.extend(given.map(|name| workspaces.directory.with_file_name(name)));
+        for OutputValue { key, value, .. } in outputs {
+            let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
+            let value = workspaces.resolve_large_values(value)?;
+            let is_named =
+                |dir: &Path| dir.to_str().is_some_and(|it| value.raw_json().contains(it));
+            if directories.iter().any(|dir| is_named(dir)) {
+                return Ok(Some(format!(
+                    "`{name}` holds a path that exists only during this run; return it with \
+                     `type: file` or `type: dir`"
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The shared inputs of the step's last trace, in this run or an earlier one.
+    fn last_shared(&self) -> Arc<SharedInputs> {
+        let trial = self.trial;
+        let known = lock(&trial.step.shared_inputs).clone();
+        known.unwrap_or_else(|| {
+            let latest = trial.latest(&wildcard_path(&trial.start.name.path)).ok().flatten();
+            let shared = latest.and_then(|(_, it)| it.load_shared_inputs(trial.workspaces).ok());
+            Arc::new(shared.unwrap_or_default())
+        })
+    }
+
+    /// Takes out the inputs that other attempts of the step probably have, too.
+    fn split_shared(&self, inputs: &mut Vec<Input>, last: &SharedInputs) -> Arc<SharedInputs> {
+        let (is_in_place, project) = (self.trial.is_in_place(), self.trial.project);
+        let mut installations = Installations::new(project);
+        let is_external = |input: &mut Input| {
+            !input.path.is_in_project() || is_in_place && installations.contains(&input.path)
+        };
+        let external = inputs.extract_if(.., is_external).collect();
+        let (shared, own) = share(external, last);
+        inputs.extend(own);
+        inputs.sort_unstable();
+        Arc::new(shared)
+    }
+}
+
+/// Divides sorted inputs into shared ones and the rest. The shared set shrinks to what attempts have
+/// in common, and starts anew when that is too little.
+pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, Vec<Input>) {
+    let is_common = |input: &Input| last.0.binary_search(input).is_ok();
+    if inputs.iter().filter(|input| is_common(input)).count() * 4 < inputs.len() * 3 {
+        return (SharedInputs(inputs), Vec::new());
+    }
+    let (common, own) = inputs.into_iter().partition(is_common);
+    (SharedInputs(common), own)
+}
+
+fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Error> {
+    let blob = Digest::of(&bytes);
+    writer.blobs()?.put_bytes(blob, bytes).map(|()| blob)
+}
+
+fn not_traced(reason: impl Into<String>) -> Observed {
+    let doubts = vec![Doubt::NotTraced(reason.into())];
+    Observed { doubts, saw_all_values: true, ..Observed::default() }
+}

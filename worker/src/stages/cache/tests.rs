@@ -1,0 +1,232 @@
+//! Tests of keys, shared inputs, containers and logs. `tests/it/cache` runs the tracer.
+
+use std::fs;
+
+use dagmar_common::graph::{CachePolicy, Function, PythonFunction, Task, TaskCommand};
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::{MapNames, StartTrial};
+use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::value::Value;
+use dagmar_storage::log_segments::{self, LogStream, LogText};
+use dagmar_storage::trace::{
+    Doubt, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath, Write,
+};
+use dagmar_tracer::Observed;
+use tempfile::TempDir;
+
+use super::container::MountedFiles;
+use super::key::{Trial, matches};
+use super::record::share;
+use super::view::{PredictedFiles, StepView};
+use super::*;
+use crate::testing;
+
+/// A new worker for the project in `dir`.
+fn worker(dir: &TempDir, variables: &[(&str, &str)]) -> Workspaces {
+    let state = dir.path().join(".dagmar");
+    let workspaces = Workspaces::in_place(
+        dir.path(),
+        &state.join("live/run/workspaces"),
+        &state.join("catalog"),
+    );
+    let inherited = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    workspaces.cache.executor.get_or_init(|| ExecutorLink { inherited, ..Default::default() });
+    workspaces
+}
+
+fn cached(edit: impl FnOnce(&mut Task)) -> StartTrial {
+    let mut start = testing::start(1, "true");
+    let task = Arc::make_mut(&mut start.task);
+    task.cache = Some(CachePolicy::default());
+    edit(task);
+    start
+}
+
+fn values(values: &[(&str, &str)]) -> ValueView {
+    values.iter().fold(ValueView::default(), |view, (name, json)| {
+        view.with(&(*name).into(), 0, Value::from_raw_json(*json))
+    })
+}
+
+fn key(workspaces: &Workspaces, start: &StartTrial, observed: &Observed) -> StepKey {
+    let trial = Trial::new(workspaces, start, &workspaces.root).unwrap();
+    let selector = trial.selector(&workspaces.attempts.register(start), observed);
+    trial.fixed_key().unwrap().with(trial.select(&selector, &[]).unwrap())
+}
+
+fn differences(a: &StepKey, b: &StepKey) -> Vec<String> {
+    a.differences(b).map(ToString::to_string).collect()
+}
+
+#[test]
+fn a_star_matches_any_text() {
+    for (pattern, name) in [("A", "A"), ("A*", "A"), ("*_ID", "RUN_ID"), ("A*B*C", "AxBBC")] {
+        assert!(matches(pattern, name), "{pattern} {name}");
+    }
+    for (pattern, name) in [("A", "AB"), ("A*A", "A"), ("A*B*C", "AC"), ("*_ID", "ID")] {
+        assert!(!matches(pattern, name), "{pattern} {name}");
+    }
+}
+
+#[test]
+fn a_key_has_the_definition_and_not_the_policy() {
+    let (dir, nothing) = (TempDir::new().unwrap(), Observed::default());
+    let workspaces = worker(&dir, &[]);
+    let plain = key(&workspaces, &cached(|_| ()), &nothing);
+    let mut renamed = cached(|task| {
+        (task.max_attempts, task.resources.cpu_millis) = (9, 4_000);
+        task.environment.env = vec![("MLFLOW_RUN_ID".into(), "1".into())];
+    });
+    renamed.name.path = "other".into();
+    assert_eq!(key(&workspaces, &renamed, &nothing), plain);
+
+    let edited = cached(|task| task.environment.env = vec![("MODE".into(), "fast".into())]);
+    let edited = key(&workspaces, &StartTrial { project: "other".into(), ..edited }, &nothing);
+    assert_eq!(differences(&plain, &edited), ["the project", "the step's `env.MODE`"]);
+}
+
+#[test]
+fn variables_count_unless_they_are_noise_or_ignored() {
+    let dir = TempDir::new().unwrap();
+    let ignored_variables = vec!["CI_*".to_owned()];
+    let start =
+        cached(|it| it.cache = Some(CachePolicy { ignored_variables, ..Default::default() }));
+    let key_with = |value| {
+        let variables = ["STAGE", "CI_JOB", "SSH_TTY", "PWD"].map(|name| (name, value));
+        key(&worker(&dir, &variables), &start, &Observed::default())
+    };
+    assert_eq!(differences(&key_with("a"), &key_with("b")), ["variable STAGE"]);
+    assert!(!key_with("a").parts.values().any(|hash| *hash == Digest::of(b"a")), "it is salted");
+}
+
+#[test]
+fn a_function_is_keyed_on_the_values_that_it_asks_for() {
+    let dir = TempDir::new().unwrap();
+    let workspaces = worker(&dir, &[]);
+    let function = Function::Process(TaskCommand::Python(PythonFunction::default()));
+    let start = cached(|task| task.function = function);
+    let changes = |observed: &Observed| {
+        let [a, b] =
+            [&[("x", "1"), ("y", "1")][..], &[("x", "1"), ("y", "2"), ("z", "3")]].map(|it| {
+                let scope = Scope { overlay: values(it), base: None };
+                key(&workspaces, &StartTrial { scope, ..start.clone() }, observed)
+            });
+        differences(&a, &b)
+    };
+    let asks_for = |name: &str| Observed { values: [name.to_owned()].into(), ..Default::default() };
+    assert_eq!(changes(&asks_for("x")), [""; 0]);
+    assert_eq!(changes(&asks_for("z")), ["parameter z"]);
+    let private_reads = vec!["/worker/tasks/7/parameters/1.json".into()];
+    let all = changes(&Observed { private_reads, ..Default::default() });
+    assert_eq!(all, ["parameter y", "the set of parameters", "parameter z"]);
+}
+
+#[test]
+fn an_item_is_keyed_on_its_list_only_if_it_reads_it() {
+    let dir = TempDir::new().unwrap();
+    let workspaces = worker(&dir, &[]);
+    let changes = |observed: &Observed| {
+        let [a, b] = [(0, "[5]"), (1, "[4, 5]")].map(|(index, list)| {
+            let mut start = cached(|_| ());
+            let map = Scope { overlay: values(&[("all", list)]), base: None };
+            let item = Scope { overlay: values(&[("one", "5")]), base: Some(map.into()) };
+            start.scope.base = Some(item.into());
+            start.name.indices = [index].into();
+            start.name.maps =
+                [MapNames { lists: vec!["all".into()], items: vec!["one".into()] }].into();
+            key(&workspaces, &start, observed)
+        });
+        differences(&a, &b)
+    };
+    assert_eq!(changes(&Observed::default()), [""; 0]);
+    let private_reads = vec!["/worker/tasks/7/parameters/1.lists.json".into()];
+    assert_eq!(changes(&Observed { private_reads, ..Default::default() }), ["parameter all"]);
+}
+
+#[test]
+fn shared_inputs_shrink_to_what_attempts_have_in_common() {
+    let inputs = |names: &str| -> Vec<Input> {
+        let observed = Observation::State(FileState::Absent);
+        let input =
+            |name| Input { path: TracedPath::new(format!("/{name}")), observed: observed.clone() };
+        names.chars().map(input).collect()
+    };
+    let last = SharedInputs(inputs("abcx"));
+    assert_eq!(share(inputs("abcy"), &last), (SharedInputs(inputs("abc")), inputs("y")));
+    assert_eq!(share(inputs("abcxy"), &last), (last.clone(), inputs("y")));
+    assert_eq!(share(inputs("ayz"), &last), (SharedInputs(inputs("ayz")), Vec::new()));
+}
+
+#[test]
+fn a_container_depends_on_all_files_except_those_that_it_created() {
+    let dir = TempDir::new().unwrap();
+    let (workspaces, start) = (worker(&dir, &[]), cached(|_| ()));
+    let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
+    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+    let run = |(name, text), previous: Option<&Trace>| {
+        let before = MountedFiles::scan(&trial).unwrap();
+        write(name, text);
+        let Observed { inputs, writes, doubts, .. } =
+            before.observe(&MountedFiles::scan(&trial).unwrap(), previous);
+        Trace { inputs, writes, doubts, ..Trace::default() }
+    };
+    let changes = |trace: &Trace| {
+        let comparison = trace.compare(&StepView::of(&trial, None), None);
+        comparison.changes.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
+    write("in", "1");
+    let first = run(("out", "1"), None);
+    assert_eq!((first.writes.len(), changes(&first)), (1, Vec::new()));
+    write("in", "22");
+    write("new", "");
+    assert_eq!(changes(&first), ["new was added", "in changed"]);
+    let second = run(("out", "22"), Some(&first));
+    assert_eq!((&second.doubts[..], changes(&second)), (&[][..], Vec::new()));
+    let third = run(("in", "333"), Some(&second));
+    assert_eq!(third.doubts, [Doubt::ModifiedInput(TracedPath::new("in"))]);
+}
+
+#[test]
+fn a_dry_run_sees_the_writes_of_predicted_hits() {
+    let dir = TempDir::new().unwrap();
+    let (workspaces, start) = (worker(&dir, &[]), cached(|_| ()));
+    let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
+    fs::create_dir(dir.path().join("d")).unwrap();
+    ["d/kept", "d/old"].iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+    let file = FileState::File { hash: Digest::of(b"x"), size: 1, is_executable: false };
+    let write = |path: &str, state| Write { path: TracedPath::new(path), state, mode: 0o644 };
+    let mut predicted = PredictedFiles::default();
+    predicted.apply(&[write("d/new/x", file.clone()), write("d/old", FileState::Absent)]);
+
+    let view = StepView::of(&trial, Some(&predicted));
+    assert_eq!(view.state(&TracedPath::new("d/new/x")), Some(file));
+    let names = view.list(&TracedPath::new("d")).unwrap();
+    let names: Vec<_> = names.iter().map(|it| (it.as_bytes(), it.is_directory())).collect();
+    assert_eq!(names, [(&b"kept"[..], false), (b"new", true)]);
+}
+
+#[test]
+fn a_long_log_is_replayed_without_its_middle() {
+    let dir = TempDir::new().unwrap();
+    let logs = LogStore::open(dir.path()).unwrap();
+    let text = [&b"first"[..], &vec![b'x'; 6 << 20], b"last"].concat();
+    logs.start(Fence(1));
+    logs.append(
+        Fence(1),
+        LogText { stream: LogStream::Stderr, at: None, omitted_bytes: 0, bytes: &text },
+    );
+    let range = logs.finish(Fence(1), 0, false).location.unwrap();
+    logs.flush_sealed();
+
+    let blob = log::capture(&logs, &range).unwrap();
+    let range = log::replay(&logs, Fence(2), &blob).unwrap().unwrap();
+    let (mut replayed, mut omitted) = (Vec::new(), 0);
+    let mut visit = |text: LogText<&[u8]>| {
+        assert_eq!(text.stream, LogStream::Stderr);
+        replayed.extend_from_slice(text.bytes);
+        omitted += text.omitted_bytes as usize;
+    };
+    log_segments::read(dir.path(), Fence(2), &range, &mut visit).unwrap();
+    assert!(replayed.starts_with(b"first") && replayed.ends_with(b"last") && omitted > 0);
+    assert_eq!(replayed.len() + omitted, text.len());
+}

@@ -1,0 +1,121 @@
+//! The files that a trial would see.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use dagmar_storage::trace::{
+    EntryName, FileState, FileView, LiveFiles, TracedPath, Write, list_directory,
+};
+use dagmar_storage::tree::{Entry, EntryKind, Tree};
+
+use super::key::Trial;
+use crate::run_as;
+
+/// The disk as the task user sees it, and in a dry run the changes that earlier steps would make.
+#[derive(Clone, Copy)]
+pub struct StepView<'a> {
+    files: LiveFiles<'a>,
+    pub predicted: Option<&'a PredictedFiles>,
+}
+
+/// Project files that are not on disk.
+#[derive(Clone, Default)]
+pub struct PredictedFiles {
+    states: BTreeMap<TracedPath, FileState>,
+    /// The step would run in a copy that has no other files.
+    pub is_copy: bool,
+}
+
+impl<'a> StepView<'a> {
+    pub fn of(trial: &Trial<'a>, predicted: Option<&'a PredictedFiles>) -> Self {
+        let files = LiveFiles { project: trial.project, hashes: trial.workspaces.file_hashes() };
+        StepView { files, predicted }
+    }
+}
+
+impl FileView for StepView<'_> {
+    fn state(&self, path: &TracedPath) -> Option<FileState> {
+        let predicted = self.predicted.and_then(|predicted| predicted.state(path));
+        predicted.or_else(|| run_as::impersonate(|| self.files.state(path)))
+    }
+
+    fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
+        let Some(predicted) = self.predicted.filter(|_| path.is_in_project()) else {
+            return run_as::impersonate(|| self.files.list(path));
+        };
+        let on_disk = self.files.project.join(path.as_path());
+        let is_on_disk = !predicted.is_copy && on_disk.is_dir();
+        let mut names = if is_on_disk { list_directory(&on_disk).ok()? } else { Vec::new() };
+        names.retain(|name| !predicted.states.contains_key(&path.join(name)));
+        for (child, state) in predicted.below(path) {
+            if child.as_path().parent() == Some(path.as_path()) && *state != FileState::Absent {
+                let name = child.as_path().file_name()?;
+                names.push(EntryName::new(name, *state == FileState::Directory));
+            }
+        }
+        names.sort_unstable();
+        Some(names)
+    }
+
+    /// Modules are imported from the disk.
+    fn module(&self, path: &TracedPath) -> Option<FileState> {
+        self.state(path)
+    }
+}
+
+impl PredictedFiles {
+    pub fn copy_of(project: &Tree) -> Self {
+        let mut files = PredictedFiles { states: BTreeMap::new(), is_copy: true };
+        files.states.insert(TracedPath::default(), FileState::Directory);
+        files.unpack(project, Path::new(""));
+        files
+    }
+
+    pub fn unpack(&mut self, tree: &Tree, directory: &Path) {
+        for Entry { path, kind } in tree.entries() {
+            let state = match kind {
+                EntryKind::File(it) => FileState::File {
+                    hash: it.hash,
+                    size: it.size,
+                    is_executable: it.is_executable,
+                },
+                EntryKind::Link(target) => {
+                    FileState::Link(target.as_os_str().as_encoded_bytes().to_vec())
+                }
+                EntryKind::EmptyDir => FileState::Directory,
+            };
+            self.set(&directory.join(path), state);
+        }
+    }
+
+    pub fn apply(&mut self, writes: &[Write]) {
+        // A hit leaves a credential file as it is.
+        let restored = writes.iter().filter(|it| !matches!(it.state, FileState::Credential(_)));
+        for Write { path, state, .. } in restored.filter(|it| it.path.is_in_project()) {
+            self.set(path.as_path(), state.clone());
+        }
+    }
+
+    /// The paths at and below a directory of the project.
+    pub fn below<'s>(
+        &'s self,
+        directory: &'s TracedPath,
+    ) -> impl Iterator<Item = (&'s TracedPath, &'s FileState)> {
+        let rest = self.states.range(directory..);
+        rest.take_while(|(path, _)| path.as_path().starts_with(directory.as_path()))
+    }
+
+    /// None if the disk decides.
+    pub fn state(&self, path: &TracedPath) -> Option<FileState> {
+        let is_absent = self.is_copy && path.is_in_project();
+        self.states.get(path).cloned().or(is_absent.then_some(FileState::Absent))
+    }
+
+    fn set(&mut self, path: &Path, state: FileState) {
+        if state != FileState::Absent {
+            let parents = path.ancestors().skip(1).map(TracedPath::new);
+            self.states.extend(parents.map(|parent| (parent, FileState::Directory)));
+        }
+        self.states.insert(TracedPath::new(path), state);
+    }
+}
