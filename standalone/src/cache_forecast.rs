@@ -138,6 +138,7 @@ impl Walk<'_> {
                 step.add_miss(vec![NO_EARLIER_RESULT.to_owned()]);
             }
             Some(Ok(CachePrediction::Miss(reasons))) => step.add_miss(reasons),
+            Some(Ok(CachePrediction::Unknown(reason))) => step.add_unknown(Some(reason)),
             Some(Err(error)) => step.add_unknown(Some(single_line(&error))),
             None => step.add_unknown(None),
         }

@@ -94,14 +94,10 @@ impl<'a> SubmissionBuilder<'a> {
         self.resolve_data(&mut pipeline, DataMode::DryRun)?;
         let mut submission = self.without_code(pipeline)?;
         let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache.is_some());
-        if !self.runs_in_place() && (reuses_run || has_cache) {
-            match self.add_snapshot(&mut submission) {
-                // A viewer may not upload files, and gets the rest of the plan.
-                Err(error) if !reuses_run => {
-                    self.notices.info(format!("cannot check for cache hits: {error}"));
-                }
-                uploaded => uploaded?,
-            }
+        // On a cluster, only workers look up the cache.
+        let predicts_hits = has_cache && self.service.shares_working_tree();
+        if !self.runs_in_place() && (reuses_run || predicts_hits) {
+            self.add_snapshot(&mut submission)?;
         }
         Ok(submission)
     }

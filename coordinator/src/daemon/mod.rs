@@ -206,7 +206,7 @@ fn run_daemon(
         ))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
-        .add_service(blobs.server(coordinator.handle().clone()))
+        .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)
         .add_service(access_service);
     let routes = router(routes, members.as_ref(), coordinator.handle(), advertised)?;

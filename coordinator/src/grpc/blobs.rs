@@ -56,7 +56,7 @@ pub struct ClusterBlobs {
     /// For callers on other threads.
     runtime: Handle,
     deletion_lock: Arc<deletion_lock::DeletionLock>,
-    /// Knows who holds which lease. Set for the instance that serves requests.
+    /// Knows who holds which lease. Without it, nobody may write a cache entry.
     driver: Option<DriverHandle>,
 }
 
@@ -82,8 +82,13 @@ impl ClusterBlobs {
         })
     }
 
-    pub fn server(self, driver: DriverHandle) -> BlobServiceServer<ClusterBlobs> {
-        BlobServiceServer::new(ClusterBlobs { driver: Some(driver), ..self })
+    /// Lets the holders of leases write cache entries.
+    pub fn with_leases(self, driver: DriverHandle) -> ClusterBlobs {
+        ClusterBlobs { driver: Some(driver), ..self }
+    }
+
+    pub fn server(self) -> BlobServiceServer<ClusterBlobs> {
+        BlobServiceServer::new(self)
     }
 
     /// Locates the files of blobs. Call it outside the async runtime.

@@ -74,14 +74,18 @@ fn an_input_that_is_edited_while_the_step_runs_is_a_miss() {
 #[test]
 fn an_edited_output_makes_the_step_run() {
     let project = cached_project("echo 1 > data/a.csv; echo 2 > data/z.csv", PATTERN);
+    // Keeps the edit out of the run's snapshot.
+    project.write("data/.gitignore", "*\n");
     let mut executes = executes(&project);
     assert!(executes(&[]));
     project.remove("data/a.csv");
     assert!(!executes(&[]) && project.read("data/a.csv") == "1\n");
     project.write("data/z.csv", "mine\n");
     let plan = project.dagmar(&["run", "--dry-run"]).out;
-    assert!(plan.starts_with("s  runs: restoring data/z.csv would lose content"), "{plan}");
+    assert!(plan.starts_with("s  unknown: "), "{plan}");
     assert!(executes(&[]));
+    let why = project.dagmar(&["why", "--cache", "r3/s"]).out;
+    assert!(why.contains("restoring data/z.csv would lose content"), "{why}");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_coordinator_core::State;
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{CacheEntry, ResultCache, SharedStore};
 use tokio::task::block_in_place;
@@ -73,9 +74,7 @@ impl ClusterBlobs {
     /// Fails unless the caller is the worker that holds a lease.
     pub(super) fn check_lease(&self, caller: &Caller, fence: Fence) -> Result<(), Error> {
         let holder = self.driver.as_ref().map(|driver| {
-            let holder = move |state: &dagmar_coordinator_core::State| {
-                Some(state.worker(state.lease(fence)?.worker)?.id)
-            };
+            let holder = move |state: &State| Some(state.worker(state.lease(fence)?.worker)?.id);
             block_in_place(|| driver.read(holder))
         });
         if holder.transpose()?.flatten().is_some_and(|worker| caller.is_worker(worker)) {

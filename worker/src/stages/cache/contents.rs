@@ -93,9 +93,9 @@ impl<'a> Installations<'a> {
     }
 
     pub fn contains(&mut self, path: &TracedPath) -> bool {
-        let directories = path.as_path().ancestors().skip(1).filter(|it| *it != Path::new(""));
+        let mut directories = path.as_path().ancestors().skip(1).filter(|it| *it != Path::new(""));
         path.is_in_project()
-            && directories.into_iter().any(|directory| {
+            && directories.any(|directory| {
                 let is_environment = || {
                     let has = |name| self.project.join(directory).join(name).exists();
                     has("pyvenv.cfg") || has("conda-meta")

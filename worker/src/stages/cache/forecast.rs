@@ -1,4 +1,4 @@
-//! The lookups of a dry run, which change nothing and see the files that earlier hits would restore.
+//! The lookups of a dry run. They change nothing, and see what earlier hits would restore.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -19,6 +19,8 @@ pub enum CachePrediction {
     Hit(Vec<OutputValue>),
     /// With the reasons; none if the step has no earlier result.
     Miss(Vec<String>),
+    /// With the reason.
+    Unknown(String),
 }
 
 /// Predicts the steps of one local run, in the order in which they would start.
@@ -71,6 +73,11 @@ impl CacheForecaster {
 
         let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
             Lookup::Hit(hit) => hit,
+            // The run takes a snapshot first, which may or may not have that file.
+            Lookup::Miss(miss) if miss.is_blocked => {
+                let reason = "a hit needs a copy of a file that it would overwrite";
+                return Ok(CachePrediction::Unknown(reason.to_owned()));
+            }
             Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
         };
         let store = workspaces.store()?;

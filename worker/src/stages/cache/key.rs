@@ -156,7 +156,9 @@ impl<'a> Trial<'a> {
     }
 
     fn compute_fixed_key(&self) -> Result<FixedKey, Error> {
-        let Trial { workspaces, start, project, salt, .. } = self;
+        let Trial { workspaces, start, salt, .. } = self;
+        // As the executor names it, since the identity of an environment can have its path.
+        let project = if self.is_in_place() { &workspaces.root } else { self.project };
         let task = &start.task;
         let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
         let mut parts = definition(task);

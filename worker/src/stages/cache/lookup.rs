@@ -3,7 +3,7 @@
 //! The command of a step leads to selectors. Each completes the key, which leads to a few traces.
 //! The newest of them whose inputs are unchanged and whose writes can be repeated is a hit.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{
-    Comparison, KeyPart, Restoration, SharedInputs, StepKey, Trace, TracedPath,
+    Comparison, Conflict, KeyPart, Restoration, SharedInputs, StepKey, Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
 use dagmar_storage::{BlobSource, CachedResult, Selector};
@@ -35,9 +35,10 @@ use crate::executor::spawn_failure_outcome;
 use crate::stages::workspaces::{Workspaces, error_text};
 
 /// A miss names this many reasons.
-pub const REASONS_MAX: usize = 20;
+const REASONS_MAX: usize = 20;
 /// A step remembers the verdicts on this many sets of shared inputs.
 const VERDICTS_MAX: usize = 16;
+const NOT_RESTORED: &str = "the result cannot be restored";
 
 /// Why a trial runs, and what is needed to record it afterwards.
 #[derive(Default)]
@@ -45,6 +46,8 @@ pub struct Miss {
     /// The earlier result to which the reasons refer.
     pub(super) since: Option<CachedResult>,
     pub(super) reasons: Vec<String>,
+    /// A result is valid, but would overwrite a file that the catalog does not have.
+    pub(super) is_blocked: bool,
     /// The digest of the fixed key, which must be the same when the step has ended.
     pub(super) fixed_key: Option<Digest>,
     /// What the step's container is given, or why that is unknown.
@@ -100,7 +103,7 @@ impl Trial<'_> {
                     let since = Some(hit.result.clone());
                     let reason = match self.repeat(*hit) {
                         Ok(outcome) => return Ok(Ok(outcome)),
-                        Err(error) => error_text("the result cannot be restored", &error),
+                        Err(error) => error_text(NOT_RESTORED, &error),
                     };
                     Box::new(Miss { since, reasons: vec![reason], ..Miss::default() })
                 }
@@ -116,10 +119,16 @@ impl Trial<'_> {
     /// Changes nothing.
     pub fn look_up(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Lookup, Error> {
         let mut closest: Option<(CachedResult, Reasons)> = None;
+        let is_blocked = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, &[])?;
             let results = self.workspaces.read_entry(fixed.results_entry(&selected))?.results;
-            let held = HeldContents { trial: self, results: &results, written: OnceCell::new() };
+            let held = HeldContents {
+                trial: self,
+                results: &results,
+                written: OnceCell::new(),
+                has_refused: &is_blocked,
+            };
             for result in &results {
                 let Some(trace) = self.load(result)? else { continue };
                 match self.validate(result, &trace, view, &held) {
@@ -142,7 +151,8 @@ impl Trial<'_> {
         let (since, reasons) = explained.unzip();
         let mut reasons = reasons.unwrap_or_default();
         reasons.truncate(REASONS_MAX);
-        Ok(Lookup::Miss(Box::new(Miss { since, reasons, ..Miss::default() })))
+        let is_blocked = is_blocked.get();
+        Ok(Lookup::Miss(Box::new(Miss { since, reasons, is_blocked, ..Miss::default() })))
     }
 
     pub fn selectors(&self, fixed: &FixedKey) -> Result<Arc<[Selector]>, Error> {
@@ -242,13 +252,18 @@ impl Trial<'_> {
         self.changed_files(trace, view)?;
 
         let is_held = |path: &TracedPath, hash| held.contains(path, hash);
-        let plan =
-            |writes, stored| Restoration::plan((writes, stored), view, Some(&self.salt), &is_held);
+        let plan = |writes: &[Write], stored: &Tree| {
+            Restoration::plan((writes, stored), view, Some(&self.salt), &is_held)
+        };
         let planned = if self.is_in_place() {
-            let stored = trace.load_written_files(self.workspaces);
-            let stored =
-                stored.map_err(|it| vec![error_text("the result cannot be restored", &it)])?;
-            plan(&trace.writes, &stored)
+            match plan(&trace.writes, &Tree::default()) {
+                // Most hits find their files in place, and need not load the listing.
+                Err(Conflict::NotStored(_)) if trace.written_files.is_some() => {
+                    let stored = trace.load_written_files(self.workspaces);
+                    plan(&trace.writes, &stored.map_err(|it| vec![error_text(NOT_RESTORED, &it)])?)
+                }
+                planned => planned,
+            }
         } else {
             // The workspace would be discarded with all that the step wrote in it.
             let outside = trace.writes.iter().filter(|write| !write.path.is_in_project());
@@ -302,9 +317,10 @@ impl Trial<'_> {
     fn check_allowed(&self, selected: &StepKey) -> Result<(), Error> {
         let workspaces = self.workspaces;
         for (part, hash) in selected.parts.iter().filter(|_| workspaces.remote.is_some()) {
-            if let KeyPart::Value(name) = part
+            let is_checked = lock(&self.step.allowed_values).contains(hash);
+            if !is_checked
+                && let KeyPart::Value(name) = part
                 && let Some(value) = self.start.scope.get(name)
-                && !lock(&self.step.allowed_values).contains(hash)
             {
                 let value = workspaces.resolve_large_values(value)?;
                 data::references_in(&value).try_for_each(|it| workspaces.check_allowed(&it))?;
@@ -383,6 +399,7 @@ struct HeldContents<'a> {
     /// The other results of the step, one of which has probably left the file.
     results: &'a [CachedResult],
     written: OnceCell<HashMap<Digest, FileContent>>,
+    has_refused: &'a Cell<bool>,
 }
 
 impl HeldContents<'_> {
@@ -394,12 +411,14 @@ impl HeldContents<'_> {
         };
         // The last search reads every listing in the catalog.
         let packed = || run.packed.get_or_init(|| StoredContents::new(store).into_packed());
-        hash == Digest::of(b"")
+        let is_held = hash == Digest::of(b"")
             || store.read(hash).is_ok()
             || is_intact(lock(&run.stored).get(&hash))
             || is_intact(self.trial.snapshot().get(path.as_path()).and_then(|it| it.content()))
             || is_intact(self.written().get(&hash))
-            || is_intact(packed().get(&hash))
+            || is_intact(packed().get(&hash));
+        self.has_refused.set(self.has_refused.get() || !is_held);
+        is_held
     }
 
     fn written(&self) -> &HashMap<Digest, FileContent> {

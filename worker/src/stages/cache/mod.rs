@@ -1,8 +1,8 @@
 //! The cache, and the traces on which it rests (decisions 0059 and 0060).
 //!
-//! Before a step with `cache: true` starts, [`lookup`] searches for a trace that has its [`key`] and
-//! whose inputs are unchanged, and repeats that result. After any traced step, [`record`] stores
-//! its trace, and enters it in the cache unless something is in doubt.
+//! Before a step with `cache: true` starts, [`lookup`] searches for a trace that has its [`key`]
+//! and whose inputs are unchanged, and repeats that result. After any traced step, [`record`]
+//! stores its trace, and enters it in the cache unless something is in doubt.
 
 mod container;
 mod contents;

@@ -337,8 +337,8 @@ impl Recorder<'_> {
     }
 }
 
-/// Divides sorted inputs into shared ones and the rest. The shared set shrinks to what attempts have
-/// in common, and starts anew when that is too little.
+/// Divides sorted inputs into shared ones and the rest. The shared set shrinks to what attempts
+/// have in common, and starts anew when that is too little.
 pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, Vec<Input>) {
     let is_common = |input: &Input| last.0.binary_search(input).is_ok();
     if inputs.iter().filter(|input| is_common(input)).count() * 4 < inputs.len() * 3 {
