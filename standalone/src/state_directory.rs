@@ -44,7 +44,8 @@ fn is_searched(names: &[&str]) -> bool {
     match names {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
-        ["spare-inputs"] => false,
+        // Nothing is written through a link in these.
+        ["spare-inputs" | "results"] => false,
         // Files of steps and their virtual environments, which may contain links.
         [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => {
             false
