@@ -54,7 +54,9 @@ pub enum EnvelopeKind {
     /// The accesses that a tracer reports to its worker.
     TracerReport = 20,
     /// The results that the steps of a reproduction return instead of running.
-    RecordedResults = 26,
+    RecordedResults = 21,
+    /// An entry of the result cache.
+    CacheEntry = 22,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

@@ -16,6 +16,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
 use dagmar_runs::retry::written_files::WrittenFiles;
+use dagmar_storage::ResultCache;
 use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
@@ -44,20 +45,16 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn file_hashes(&self) -> FileHashes {
-        FileHashes::persisted_in(&self.project.state_dir().join("hashes"))
+        FileHashes::persisted_in(&self.project.state_dir().join("file-hashes"))
     }
 
     fn salt(&self) -> Option<Salt> {
-        None
+        // Without it, the inputs that need it are reported as unchecked.
+        ResultCache::next_to(&self.project.catalog()).existing_salt().ok().flatten()
     }
 
-    fn changed_variables(
-        &self,
-        _submission: &Submission,
-        _task: &Task,
-        _key: &StepKey,
-    ) -> Vec<KeyPart> {
-        Vec::new()
+    fn changed_variables(&self, submission: &Submission, task: &Task, key: &StepKey) -> Vec<KeyPart> {
+        cache_forecast::changed_variables(self, submission, task, key)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {
@@ -102,7 +99,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
-        cache_forecast::cache_hits(&self.project, submission, graph)
+        cache_forecast::forecast(self, submission, graph)
     }
 }
 

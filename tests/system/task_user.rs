@@ -66,6 +66,21 @@ fn the_run_log_lists_no_packages_that_the_task_user_cannot_read() {
 }
 
 #[test]
+fn the_cache_lists_no_directory_that_the_task_user_cannot_read() {
+    let cluster = cluster_with_task_user(&[], &[]);
+    fs::create_dir_all(cluster.project.path("host/closed")).expect("the directory is writable");
+    let pipeline = "steps: {a: {cache: true, command: 'ls HOST/closed || true'}}";
+    assert_succeeds(&cluster, pipeline);
+    set_mode(&cluster.project.path("host/closed"), 0o700);
+    cluster.project.write("host/closed/confidential", "");
+    assert_succeeds(&cluster, pipeline);
+    // Traces are stored on the coordinator, and run logs name the files that have changed.
+    let mut grep = Command::new("grep");
+    let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
+    assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
+}
+
+#[test]
 fn a_restarted_worker_does_not_chown_files_linked_into_the_task_home() {
     let mut cluster = cluster_with_task_user(&[], &[]);
     let pipeline = "steps: {a: {command: 'touch ~/file; ! ls ~/.. && ! cat ~/../worker'}}";

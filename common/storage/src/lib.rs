@@ -30,5 +30,5 @@ pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, PinnedBlobs, hash};
 pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use item_catalog::StoredItems;
-pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
+pub use result_cache::{CacheEntry, CachedResult, ResultCache, Selector};
 pub use shared_store::{REUPLOAD_AFTER, SharedStore};

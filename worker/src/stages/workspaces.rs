@@ -25,6 +25,7 @@ use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::attempts::{AttemptTable, PUT_LINKS_SUBDIR};
+use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
@@ -32,7 +33,7 @@ use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
-use super::result_cache::CacheState;
+
 use super::returned_data::Returner;
 use super::shared_inputs::SharedInputs;
 use super::{
@@ -83,7 +84,7 @@ pub struct Workspaces {
     pub(super) replays: super::replay::Replays,
     pub(super) buckets: BucketReader,
     fetches: Fetches,
-    pub(super) results: CacheState,
+    pub(super) cache: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
     pub(super) recordings: Recordings,
@@ -118,7 +119,7 @@ impl Workspaces {
             replays: Default::default(),
             buckets: BucketReader::new(settings.allowed_inputs),
             fetches: Fetches::default(),
-            results: CacheState::default(),
+            cache: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
             inputs: SharedInputs::new(
                 workspaces.with_file_name("inputs"),
@@ -378,7 +379,8 @@ impl Workspaces {
         }
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
-        if outcome.bytes() > OUTCOME_BYTES_MAX {
+        let reserved = if ended.task.is_traced() { OUTCOME_RESERVE_BYTES } else { 0 };
+        if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
             return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
                 .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
         }
@@ -391,7 +393,7 @@ impl Workspaces {
             {
                 ended.masks.iter().for_each(|masks| mask_value(masks, &mut note));
                 outcome.outputs.push(note);
-                if outcome.bytes() > OUTCOME_BYTES_MAX {
+                if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
                     outcome.outputs.pop();
                 }
             }
@@ -403,7 +405,7 @@ impl Workspaces {
     }
 
     /// Uploads blobs to the remote store, if there is one.
-    fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+    pub(super) fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
         let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
             return Ok(());
         };

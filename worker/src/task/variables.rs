@@ -11,6 +11,8 @@ use serde_json::{Map, Value as Json};
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
+/// Set for a step that runs under the tracer.
+pub const TRACED: &str = "DAGMAR_TRACED";
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
 /// The socket on which an attempt asks for data, and the token with which it identifies itself.
@@ -23,8 +25,9 @@ pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
 pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 27] = [
+pub const RESERVED: [&str; 28] = [
     ON_CLUSTER,
+    TRACED,
     SCRATCH,
     DATA_SOCKET,
     DATA_TOKEN,

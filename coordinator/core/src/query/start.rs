@@ -40,6 +40,8 @@ impl State {
             Some(reproduction) => Arc::new(task.in_reproduction(reproduction)),
             None => task,
         };
+        let project =
+            if task.is_traced() { context.project.as_str().into() } else { Arc::default() };
         Some(StartTrial {
             fence,
             name: TrialName {
@@ -63,6 +65,8 @@ impl State {
             kinds: Arc::clone(&run.graph.parameter_kinds),
             code_snapshot: code,
             preceding_steps: run.preceding_steps(row).map(Arc::new),
+            project,
+            in_place_snapshot: context.in_place_snapshot,
         })
     }
 }

@@ -1,0 +1,108 @@
+//! The lookups of a dry run. They change nothing, and see what earlier hits would restore.
+
+use std::borrow::Cow;
+use std::path::Path;
+
+use dagmar_common::error::Error;
+use dagmar_common::lease::{OutputValue, StartTrial};
+use dagmar_storage::trace::{KeyPart, StepKey};
+use dagmar_storage::{ResultCache, code_snapshot};
+
+use super::ExecutorLink;
+use super::key::Trial;
+use super::lookup::{Lookup, outputs_of};
+use super::view::{PredictedFiles, StepView};
+use crate::stages::select_artifacts;
+use crate::stages::workspaces::Workspaces;
+
+/// What a step with `cache: true` would do.
+pub enum CachePrediction {
+    Hit(Vec<OutputValue>),
+    /// With the reasons; none if the step has no earlier result.
+    Miss(Vec<String>),
+    /// With the reason.
+    Unknown(String),
+}
+
+/// Predicts the steps of one local run, in the order in which they would start.
+pub struct CacheForecaster {
+    workspaces: Workspaces,
+    /// The changes to the project, or the copy that each step would start with.
+    files: Option<PredictedFiles>,
+}
+
+impl CacheForecaster {
+    /// For steps that this process would start in `project`.
+    pub fn new(project: &Path, blobs: &Path) -> CacheForecaster {
+        // No workspace is made.
+        let workspaces = Workspaces::in_place(project, &blobs.with_file_name("workspaces"), blobs);
+        let inherited =
+            workspaces.environment.get_or_init(|| std::env::vars_os().collect()).clone();
+        workspaces.cache.executor.get_or_init(|| ExecutorLink { inherited, ..Default::default() });
+        CacheForecaster { workspaces, files: None }
+    }
+
+    /// The variables and secrets that differ between a recorded key and that of a trial.
+    pub fn changed_variables(&self, start: &StartTrial, recorded: &StepKey) -> Result<Vec<KeyPart>, Error> {
+        let (workspaces, root) = (&self.workspaces, &self.workspaces.root);
+        if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
+            return Ok(Vec::new());
+        }
+        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        workspaces.secret_caches.for_trial(start).fetch_missing(&start.task, root, environment);
+        let current = Trial::new(workspaces, start, root)?.fixed_key()?;
+        // The engine sets this variable from the outcomes of earlier steps.
+        let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
+        let changed = recorded.differences(&current.key);
+        Ok(changed.filter(|part| part.is_salted() && **part != failures).cloned().collect())
+    }
+
+    /// Fails if the step's files or values cannot be seen.
+    pub fn predict(&mut self, start: &StartTrial) -> Result<CachePrediction, Error> {
+        let workspaces = &self.workspaces;
+        if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
+            return Ok(CachePrediction::Miss(Vec::new()));
+        }
+        let (root, task) = (&workspaces.root, &start.task);
+        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        workspaces.secret_caches.for_trial(start).fetch_missing(task, root, environment);
+        let trial = Trial::new(workspaces, start, root)?;
+
+        let project = match (&mut self.files, start.code_snapshot) {
+            (Some(files), _) => files,
+            (files, None) => files.insert(PredictedFiles::default()),
+            (files, Some(code)) => {
+                files.insert(PredictedFiles::copy_of(&code_snapshot::load(workspaces, code)?))
+            }
+        };
+        let mut artifacts = Vec::new();
+        if !task.catalog.get.is_empty() {
+            let available = start.scope.artifacts();
+            artifacts = select_artifacts(workspaces, &task.catalog, &available, &|_| true)?;
+        }
+        let directory = trial.traced_directory();
+        if !project.is_copy {
+            artifacts.drain(..).for_each(|tree| project.unpack(&tree, directory.as_path()));
+        }
+        let mut files = Cow::Borrowed(&*project);
+        artifacts.iter().for_each(|tree| files.to_mut().unpack(tree, directory.as_path()));
+
+        let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
+            Lookup::Hit(hit) => hit,
+            // The run takes a snapshot first, which may or may not have that file.
+            Lookup::Miss(miss) if miss.is_blocked => {
+                let reason = "a hit needs a copy of a file that it would overwrite";
+                return Ok(CachePrediction::Unknown(reason.to_owned()));
+            }
+            Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
+        };
+        let store = workspaces.store()?;
+        if !trial.blobs_of(&hit)?.into_iter().all(|blob| store.contains(blob)) {
+            return Ok(CachePrediction::Miss(vec!["a file of the result was removed".to_owned()]));
+        }
+        if !project.is_copy {
+            project.apply(&hit.trace.writes);
+        }
+        Ok(CachePrediction::Hit(outputs_of(&hit.trace).to_vec()))
+    }
+}
