@@ -7,9 +7,6 @@ use crate::value::Value;
 /// The identity kind for the digest of a container image, as Magnus and runnable name it.
 pub const IMAGE: &str = "docker";
 
-/// The identity kind for the hash of all packages of a Python environment.
-pub const PACKAGES: &str = "python-packages";
-
 /// The kind with which a container reports an OOM kill. It never appears in a run log.
 pub const OUT_OF_MEMORY: &str = "out-of-memory";
 

@@ -77,6 +77,7 @@ pub(crate) fn changed_variables(
         preceding_steps: None,
         project: context.project.as_str().into(),
         in_place_snapshot: context.in_place_snapshot,
+        reuse: Default::default(),
     };
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     // If the key cannot be computed, nothing in it is known to be unchanged.
@@ -325,6 +326,7 @@ impl Walk<'_> {
             preceding_steps: None,
             project: self.project.clone(),
             in_place_snapshot: context.in_place_snapshot,
+            reuse: Default::default(),
         })
     }
 }

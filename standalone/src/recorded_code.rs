@@ -58,7 +58,7 @@ impl RecordedCode {
         let run_log = interrupted::open(live.dir()).and_then(|runs| runs.run_log(live.run()));
         let Ok(RunLog { record, graph, .. }) = run_log else { return Ok(None) };
         let mut code = RecordedCode { context: record.context, graph };
-        if code.context.code_snapshot.is_none() {
+        if runs_in_working_tree(&code.context) {
             apply(live.dir(), &mut code.context)?;
             check_interrupted(directory, live.run(), &code.graph, &mut code.context);
             if matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running {
@@ -106,10 +106,17 @@ pub fn ensure_snapshot(
     submission: &mut Submission,
 ) -> Result<(), Error> {
     let Submission { graph, context, .. } = submission;
-    if context.snapshot().is_some() || context.snapshot_time.is_some() {
+    if !runs_in_working_tree(context)
+        || context.snapshot().is_some()
+        || context.snapshot_time.is_some()
+    {
         return Ok(());
     }
     replace_snapshot(directory, graph, context)
+}
+
+fn runs_in_working_tree(context: &RunContext) -> bool {
+    context.code_snapshot.is_none() && context.fresh_directory.is_none()
 }
 
 /// Takes a new snapshot. The attempts so far keep the one that they had.
@@ -177,7 +184,7 @@ impl Checker {
         graph: Bytes,
         context: RunContext,
     ) -> Option<Checker> {
-        context.in_place_snapshot.filter(|_| context.code_snapshot.is_none())?;
+        context.in_place_snapshot.filter(|_| runs_in_working_tree(&context))?;
         let (identity, taken_at) =
             (context.code_identities.last()?.clone(), context.snapshot_time?);
         let saved = std::fs::read_to_string(live.join(VERIFIED_FILE)).ok();

@@ -13,12 +13,12 @@ use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::{code_snapshots};
+use dagmar_runs::code_snapshots;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::BlobStore;
 use dagmar_storage::references::BlobUses;
-use dagmar_storage::{upload};
+use dagmar_storage::upload;
 use dagmar_submission::{code_snapshot, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 

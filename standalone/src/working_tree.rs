@@ -53,7 +53,12 @@ impl WorkingTree for StandaloneBackend {
         ResultCache::next_to(&self.project.catalog()).existing_salt().ok().flatten()
     }
 
-    fn changed_variables(&self, submission: &Submission, task: &Task, key: &StepKey) -> Vec<KeyPart> {
+    fn changed_variables(
+        &self,
+        submission: &Submission,
+        task: &Task,
+        key: &StepKey,
+    ) -> Vec<KeyPart> {
         cache_forecast::changed_variables(self, submission, task, key)
     }
 

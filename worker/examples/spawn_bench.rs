@@ -226,6 +226,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        reuse: Default::default(),
     }
 }
 

@@ -41,5 +41,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        reuse: Default::default(),
     }
 }

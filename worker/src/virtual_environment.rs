@@ -7,7 +7,6 @@
 
 mod builder;
 mod integrity;
-mod installed;
 mod local;
 mod lockfile;
 
@@ -25,11 +24,10 @@ use dagmar_common::ids::Digest;
 use dagmar_supervisor::sync::lock;
 use serde::{Deserialize, Serialize};
 
-use self::integrity::{PackageHashes};
+use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
-use self::lockfile::{LockFormat};
-use crate::host_environment::{packages};
-use self::installed::{fingerprint_by_content, site_packages_dirs};
+use self::lockfile::LockFormat;
+use crate::host_environment::packages;
 use crate::{run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.

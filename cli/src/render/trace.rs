@@ -52,9 +52,9 @@ impl Access {
 fn accessed_paths(trace: &Trace) -> impl Iterator<Item = AccessedPath<'_>> {
     let inputs = trace.inputs.iter().map(|input| {
         let (access, state) = match &input.observed {
-            Observation::State(FileState::Absent) | Observation::AbsentOrEmpty => {
-                (Access::Absent, None)
-            }
+            Observation::State(FileState::Absent)
+            | Observation::AbsentOrEmpty
+            | Observation::AbsentOrOwn(_) => (Access::Absent, None),
             Observation::State(FileState::Directory) => (Access::Found, None),
             Observation::State(state) => (Access::Read, Some(state)),
             Observation::Module(_) => (Access::Read, None),

@@ -7,7 +7,11 @@ use super::condition::condition_to_wire;
 use super::invariants::VerifyError;
 use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 use super::{
-    Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, secrets, PythonPin,
+    Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection,
+    ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
+    ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, PythonPin,
+    Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
+    TaskCommand, TaskEnvironment, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;

@@ -221,6 +221,20 @@ pub struct StartTrial {
     pub project: Arc<str>,
     /// The project at the submission of a run in place.
     pub in_place_snapshot: Option<Digest>,
+    pub reuse: Reuse,
+}
+
+/// Which earlier results a traced trial may return instead of running.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reuse {
+    /// Those in the cache, if the task has `cache`.
+    #[default]
+    Cache,
+    /// Also its own from before a retry. A step before it has run again, which may or may not have
+    /// changed its inputs.
+    OwnResult,
+    /// None: the user has asked for this step to run, or its last attempt has failed.
+    Nothing,
 }
 
 /// The upstream results that are passed to a failure handler or a finalizer.

@@ -5,7 +5,7 @@ mod outcome;
 
 pub use message::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
-    PROTOCOL_VERSION, PrecedingResults, ReturnedLease, Sequenced, StartTrial, StartedTrial,
+    PROTOCOL_VERSION, PrecedingResults, ReturnedLease, Reuse, Sequenced, StartTrial, StartedTrial,
     ToWorker, TrialName, truncate_reason,
 };
 pub use outcome::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};

@@ -17,8 +17,6 @@ use crate::output::OutputKind;
 use crate::step_path::format_step_path;
 use crate::value::Value;
 
-/// The prefix of [`Difference::name`] for a parameter.
-pub const PARAMETER_PREFIX: &str = "parameter ";
 /// The prefix of [`Difference::name`] for an artifact.
 const FILE_PREFIX: &str = "file ";
 

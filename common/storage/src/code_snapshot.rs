@@ -12,7 +12,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
-use crate::credential_files::{has_credential_name};
+use crate::credential_files::has_credential_name;
 use crate::tree::{self, ContentReader, EntryKind, Existing, Tree, Unpacker};
 use crate::{BlobSource, hash, regular_file};
 

@@ -15,8 +15,8 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::value::Value;
 
+use crate::replay::RecordedResults;
 use crate::trace::{Input, Observation, Trace};
-use crate::replay::{RecordedResults};
 use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

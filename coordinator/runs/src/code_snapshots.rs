@@ -8,7 +8,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{CodeIdentity, RunRecord};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_storage::{code_snapshot};
+use dagmar_storage::code_snapshot;
 use dagmar_storage::references::{BlobUse, BlobUses};
 
 use crate::RunBackend;

@@ -68,8 +68,7 @@ fn recorded_pins(
             return Ok(());
         }
         by_definition.insert(recorded, blob);
-        let task =
-            graph.task_at(&step.path).filter(|it| definition(it).as_ref() == Some(recorded));
+        let task = graph.task_at(&step.path).filter(|it| definition(it).as_ref() == Some(recorded));
         if let Some(task) = task {
             let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
             let latest = by_task.entry(task).or_insert(attempt);

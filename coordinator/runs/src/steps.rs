@@ -1,11 +1,11 @@
 //! Traversal of the steps in a run log.
 
 use dagmar_api::{RunLog, RunLogEntries, no_such_step};
-use std::collections::{HashMap};
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, NodeKind, Task};
+use dagmar_common::graph::{Graph, Task};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
+use std::collections::HashMap;
 
 /// Visits every step, including each step of frames that are stored folded.
 pub fn for_each_step(

@@ -25,7 +25,7 @@ use dagmar_proto::convert::{
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
 use dagmar_storage::upload::{self, WriteBlobs};
-use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, SharedStore, files, CacheEntry};
+use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, CacheEntry, SharedStore, files};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};

@@ -8,7 +8,7 @@ use dagmar_common::graph::{
     ParameterKinds, Task, decode_kinds, decode_task, encode_kinds, encode_task,
 };
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::lease::{MapNames, PrecedingResults, StartTrial, TrialName};
+use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::WallTime;
 use prost::Message;
@@ -61,6 +61,11 @@ impl StartEncoder {
                 lists: maps.iter().map(|map| map.lists.join(NAME_SEPARATOR)).collect(),
                 code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
                 project: start.project.to_string(),
+                reuse: i32::from(match start.reuse {
+                    Reuse::Cache => v1::Reuse::Unspecified,
+                    Reuse::OwnResult => v1::Reuse::OwnResult,
+                    Reuse::Nothing => v1::Reuse::Nothing,
+                }),
                 in_place_snapshot: start
                     .in_place_snapshot
                     .map_or_else(Vec::new, |it| it.0.to_vec()),
@@ -233,6 +238,11 @@ impl StartDecoder {
             code_snapshot: snapshot(&trial.code_snapshot)?,
             project: if trial.project.is_empty() { Arc::default() } else { trial.project.into() },
             in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
+            reuse: match v1::Reuse::try_from(trial.reuse) {
+                Ok(v1::Reuse::Unspecified) => Reuse::Cache,
+                Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
+                Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
+            },
             preceding_steps: trial.preceding_steps.map(|preceding| {
                 let (state, failures) = (preceding.state.into(), preceding.failures_json.into());
                 Arc::new(PrecedingResults { state, failures })

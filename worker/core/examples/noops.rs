@@ -99,5 +99,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        reuse: Default::default(),
     }
 }

@@ -197,6 +197,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        reuse: Default::default(),
     }
 }
 

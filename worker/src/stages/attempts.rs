@@ -128,7 +128,15 @@ impl AttemptTable {
         let new = || {
             let (inputs, substituted, requests, cache_miss, staging_failure) = Default::default();
             let (start, environment) = (start.clone(), OnceLock::new());
-            Arc::new(Attempt { start, environment, inputs, substituted, requests, cache_miss, staging_failure })
+            Arc::new(Attempt {
+                start,
+                environment,
+                inputs,
+                substituted,
+                requests,
+                cache_miss,
+                staging_failure,
+            })
         };
         lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
     }

@@ -99,7 +99,7 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
         Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => {
             let prepared = match workspaces.prepare_or_replay(&start) {
-                ControlFlow::Break(outcome) => return Some(JobResult::CacheHit(outcome)),
+                ControlFlow::Break(outcome) => return Some(JobResult::CacheHit(outcome, None)),
                 ControlFlow::Continue(prepared) => prepared,
             };
             if let Ok(workspace) = &prepared

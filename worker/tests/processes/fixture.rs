@@ -259,6 +259,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        reuse: Default::default(),
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{BoundTask, Return, Task};
+use dagmar_common::graph::{BoundTask, Return, Task, is_inside};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
-use dagmar_common::lease::{StartTrial, TrialName};
+use dagmar_common::lease::{Reuse, StartTrial, TrialName};
 
 use super::scope;
 use crate::rules::merge::list_names;
@@ -42,6 +42,17 @@ impl State {
         };
         let project =
             if task.is_traced() { context.project.as_str().into() } else { Arc::default() };
+        let preceding_steps = run.preceding_steps(row).map(Arc::new);
+        let is_named = || context.rerun_steps.iter().any(|named| is_inside(&path, named));
+        let reuse = if run.earlier_attempts(row) == 0 && node.failed_attempts == 0 {
+            Reuse::Cache
+        } else if node.failed_attempts > 0 || is_named() {
+            Reuse::Nothing
+        } else if context.rerun_steps.is_empty() && preceding_steps.is_none() {
+            Reuse::OwnResult
+        } else {
+            Reuse::Cache
+        };
         Some(StartTrial {
             fence,
             name: TrialName {
@@ -64,7 +75,8 @@ impl State {
             scope,
             kinds: Arc::clone(&run.graph.parameter_kinds),
             code_snapshot: code,
-            preceding_steps: run.preceding_steps(row).map(Arc::new),
+            preceding_steps,
+            reuse,
             project,
             in_place_snapshot: context.in_place_snapshot,
         })

@@ -88,7 +88,7 @@ impl Reads {
 fn state_of(observed: &Observation) -> FileState {
     match observed {
         Observation::State(state) => state.clone(),
-        Observation::AbsentOrEmpty => FileState::Absent,
+        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => FileState::Absent,
         Observation::Listing(_) => FileState::Directory,
         Observation::Module(hash) => FileState::File { hash: *hash, size: 0, is_executable: false },
     }

@@ -198,11 +198,7 @@ pub(crate) fn restore_for_retry(
     files.tolerate_missing();
     let mut has_untraced = false;
     for step in &recording.steps {
-        // A step also runs again if a composite or an item around it does.
-        let path = &*step.node.path;
-        let mut enclosing = path.match_indices('.').map(|(end, _)| &path[..end]).chain([path]);
-        let runs_again = enclosing.any(|path| plan.reruns().contains(path));
-        if step.node.status == NodeStatus::Succeeded && !runs_again {
+        if step.node.status == NodeStatus::Succeeded && !plan.discards(&step.node.path) {
             files.add_writes(step)?;
             has_untraced |= step.complete_trace().is_none();
         }

@@ -323,7 +323,7 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
                 .map(|path| (path, Some(EntryKind::EmptyDir)))
                 .collect()
         }
-        Observation::AbsentOrEmpty => Vec::new(),
+        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => Vec::new(),
     }
 }
 

@@ -42,8 +42,12 @@ pub fn retry(
     let summary = next.describe(Listing::Notable);
     let mut warnings = Vec::new();
     if next.submission.context.fresh_directory.is_some() {
-        warnings =
-            reproduce::restore_for_retry(backend, &archive, &next.plan.steps, &mut next.submission)?;
+        warnings = reproduce::restore_for_retry(
+            backend,
+            &archive,
+            &next.plan.steps,
+            &mut next.submission,
+        )?;
     } else if let Some(tree) = backend.working_tree() {
         tree.restore(&archive, &next.submission, &next.plan.steps, &next.plan.findings.written)?;
     }
@@ -103,6 +107,7 @@ impl NextGeneration {
         (submission.request, submission.run, submission.is_id_generated) = (request, run, false);
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
+        submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
         inherit(&mut submission.context, record);
 
         let (recorded, mut graph) =

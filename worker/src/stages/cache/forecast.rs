@@ -43,7 +43,11 @@ impl CacheForecaster {
     }
 
     /// The variables and secrets that differ between a recorded key and that of a trial.
-    pub fn changed_variables(&self, start: &StartTrial, recorded: &StepKey) -> Result<Vec<KeyPart>, Error> {
+    pub fn changed_variables(
+        &self,
+        start: &StartTrial,
+        recorded: &StepKey,
+    ) -> Result<Vec<KeyPart>, Error> {
         let (workspaces, root) = (&self.workspaces, &self.workspaces.root);
         if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
             return Ok(Vec::new());

@@ -13,7 +13,7 @@ use dagmar_common::data::{self, FileContent};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
-use dagmar_common::lease::{Outcome, OutputValue, StartTrial, TrialStatus};
+use dagmar_common::lease::{Outcome, OutputValue, Reuse, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
@@ -73,7 +73,10 @@ impl Workspaces {
     /// On a cache hit, restores the step's files and returns its outcome. `project` is the
     /// directory in which it would run.
     pub fn cached_outcome(&self, start: &StartTrial, project: &Path) -> Option<Outcome> {
-        start.task.cache.as_ref()?;
+        let may_keep_own = start.reuse == Reuse::OwnResult && start.task.is_traced();
+        if start.task.cache.is_none() && !may_keep_own {
+            return None;
+        }
         let found = Trial::new(self, start, project).and_then(|trial| trial.hit_or_miss());
         self.file_hashes().save();
         let miss = match found {
@@ -92,28 +95,72 @@ impl Workspaces {
 
 impl Trial<'_> {
     fn hit_or_miss(&self) -> Result<Result<Outcome, Box<Miss>>, Error> {
-        let StartTrial { name, task, .. } = self.start;
+        let StartTrial { task, reuse, .. } = self.start;
         let fixed = self.fixed_key()?;
-        let mut miss = if name.attempt > 1 {
-            Box::new(Miss { reasons: vec!["a retry always runs".to_owned()], ..Miss::default() })
-        } else {
-            match self.look_up(&fixed, &StepView::of(self, None))? {
-                Lookup::Miss(miss) => miss,
-                Lookup::Hit(hit) => {
-                    let since = Some(hit.result.clone());
-                    let reason = match self.repeat(*hit) {
-                        Ok(outcome) => return Ok(Ok(outcome)),
-                        Err(error) => error_text(NOT_RESTORED, &error),
-                    };
-                    Box::new(Miss { since, reasons: vec![reason], ..Miss::default() })
-                }
+        let view = StepView::of(self, None);
+        let own = if *reuse == Reuse::OwnResult { self.own_result(&fixed, &view)? } else { None };
+        let found = match own {
+            Some(hit) => Lookup::Hit(Box::new(hit)),
+            None if *reuse == Reuse::Nothing || task.cache.is_none() => {
+                let reasons = vec!["a retry asked for the step to run".to_owned()];
+                Lookup::Miss(Box::new(Miss { reasons, ..Miss::default() }))
+            }
+            None => self.look_up(&fixed, &view)?,
+        };
+        let mut miss = match found {
+            Lookup::Miss(miss) => miss,
+            Lookup::Hit(hit) => {
+                let since = Some(hit.result.clone());
+                let reason = match self.repeat(*hit) {
+                    Ok(outcome) => return Ok(Ok(outcome)),
+                    Err(error) => error_text(NOT_RESTORED, &error),
+                };
+                Box::new(Miss { since, reasons: vec![reason], ..Miss::default() })
             }
         };
         miss.fixed_key = Some(fixed.digest);
-        if task.environment.container.is_some() && task.environment.executor.is_none() {
+        let environment = &task.environment;
+        if task.cache.is_some() && environment.container.is_some() && environment.executor.is_none()
+        {
             miss.mounted = Some(MountedFiles::scan(self).map_err(|error| error.to_string()));
         }
         Ok(Err(miss))
+    }
+
+    /// The step's result from before a retry, if it is given the same now. Running it again would
+    /// repeat its side effects, so the network, `ttl` and the caller's variables do not count.
+    fn own_result(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Option<Hit>, Error> {
+        let name = &self.start.name;
+        let results = self.workspaces.read_entry(self.history_entry(&name.path))?.results;
+        let Some(result) = results.iter().find(|it| it.run == name.run_id) else { return Ok(None) };
+        let Some(trace) = self.load(result)?.filter(|trace| trace.doubts.is_empty()) else {
+            return Ok(None);
+        };
+        let key = self.key_like(fixed, &trace)?;
+        if trace.key.differences(&key).any(|part| !part.is_salted()) {
+            return Ok(None);
+        }
+        self.check_allowed(&key)?;
+        let (written, has_refused) = (OnceCell::new(), &Cell::new(false));
+        let held = HeldContents { trial: self, results: &results, written, has_refused };
+        let restoration = self.plan_restoration(&trace, view, &held).ok();
+        Ok(restoration.map(|restoration| Hit { result: result.clone(), trace, restoration }))
+    }
+
+    /// The trial's key, with the parts that a trace has selected.
+    fn key_like(&self, fixed: &FixedKey, trace: &Trace) -> Result<StepKey, Error> {
+        let is_selected = |part: &&KeyPart| {
+            matches!(
+                part,
+                KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
+            )
+        };
+        let selector = Selector(trace.key.parts.keys().filter(is_selected).cloned().collect());
+        let mut key = fixed.with(self.select(&selector, &[])?);
+        let types = self.output_types(outputs_of(trace));
+        key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+
+        Ok(key)
     }
 
     /// Changes nothing.
@@ -203,17 +250,7 @@ impl Trial<'_> {
             latest = self.latest(&any_item)?;
         }
         let Some((result, trace)) = latest else { return Ok(None) };
-        let is_selected = |part: &&KeyPart| {
-            matches!(
-                part,
-                KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
-            )
-        };
-        let selector = Selector(trace.key.parts.keys().filter(is_selected).cloned().collect());
-        let mut key = fixed.with(self.select(&selector, &[])?);
-        let types = self.output_types(outputs_of(&trace));
-        key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
-
+        let key = self.key_like(fixed, &trace)?;
         // A parameter that is new or gone is named itself.
         let parts = trace.key.differences(&key).filter(|part| **part != KeyPart::ValueNames);
         let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
@@ -249,6 +286,16 @@ impl Trial<'_> {
         if let Some((part, _)) = types.find(|(it, hash)| trace.key.parts.get(it) != hash.as_ref()) {
             return Err(vec![format!("{part} changed")]);
         }
+        self.plan_restoration(trace, view, held)
+    }
+
+    /// Fails if an input has changed, or if a write cannot be repeated.
+    fn plan_restoration(
+        &self,
+        trace: &Trace,
+        view: &StepView<'_>,
+        held: &HeldContents<'_>,
+    ) -> Result<Restoration, Reasons> {
         self.changed_files(trace, view)?;
 
         let is_held = |path: &TracedPath, hash| held.contains(path, hash);

@@ -218,7 +218,7 @@ fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
             path.as_path(),
             &FileState::File { hash: *hash, size: 0, is_executable: false },
         ),
-        Observation::AbsentOrEmpty | Observation::Listing(_) => None,
+        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) | Observation::Listing(_) => None,
     }
 }
 

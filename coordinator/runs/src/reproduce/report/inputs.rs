@@ -348,6 +348,6 @@ fn content_hash(observed: &Observation) -> Option<Digest> {
     match observed {
         Observation::State(state) => state.hash(),
         Observation::Module(hash) => Some(*hash),
-        Observation::AbsentOrEmpty | Observation::Listing(_) => None,
+        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) | Observation::Listing(_) => None,
     }
 }
