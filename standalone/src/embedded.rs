@@ -28,7 +28,7 @@ use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::stages::{Stages, StorageSettings};
+use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
 use dagmar_worker::{mutexes, resources};
 use dagmar_worker_core::WorkerIdentity;
 
@@ -54,6 +54,8 @@ pub struct EmbeddedConfig {
     pub directory: PathBuf,
     pub project: PathBuf,
     pub share: Option<ProcessShare>,
+    /// From which Python steps import project modules. None: from the files on disk.
+    pub snapshot: Option<InPlaceSnapshot>,
 }
 
 /// This process's share of a run in which each step has its own process.
@@ -124,9 +126,10 @@ impl EmbeddedCluster {
         live: &live_directory::LiveRun,
         mode: OpenMode,
         share: Option<ProcessShare>,
+        snapshot: Option<InPlaceSnapshot>,
     ) -> Result<EmbeddedCluster, Error> {
         let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
-        EmbeddedCluster::open(&EmbeddedConfig { directory, project, share }, mode)
+        EmbeddedCluster::open(&EmbeddedConfig { directory, project, share, snapshot }, mode)
     }
 
     pub fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
@@ -239,6 +242,9 @@ fn stages_in_place(
     let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs, wake);
     let directories = lock_directories(&settings.project, state);
     stages.locks = Some(PathLocks::new(directories, settings.directory.clone(), blockers));
+    if let Some(snapshot) = settings.snapshot {
+        stages.set_snapshot(snapshot);
+    }
     stages
 }
 

@@ -15,6 +15,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
 use dagmar_submission::git::CodeLookup;
 use dagmar_submission::{pipeline_files, run_names};
+use dagmar_worker::stages::InPlaceSnapshot;
 
 use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
@@ -94,17 +95,18 @@ pub fn start(
     let interrupts = signals::listen();
     let code = code_identities::start_lookup(directory.project.root(), live.dir(), clock::wall());
     let (run, mode) = (live.run().clone(), command.open_mode());
-    let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
-        // Subscribe first, so that no change is missed.
-        let changes = engine.runs().follow(detail)?;
-        if let FirstCommand::Launch(launch) = &command
-            && let Err(error) = record_inputs(&live, &launch.submission)
-        {
-            tracing::warn!(%error, "cannot record the inputs of the run");
-        }
-        let is_accepted = command.apply(&engine.runs(), &run)?;
-        Ok(is_accepted.then_some((engine, changes)))
-    });
+    let opened =
+        EmbeddedCluster::for_live_run(&live, mode, None, command.snapshot()).and_then(|engine| {
+            // Subscribe first, so that no change is missed.
+            let changes = engine.runs().follow(detail)?;
+            if let FirstCommand::Launch(launch) = &command
+                && let Err(error) = record_inputs(&live, &launch.submission)
+            {
+                tracing::warn!(%error, "cannot record the inputs of the run");
+            }
+            let is_accepted = command.apply(&engine.runs(), &run)?;
+            Ok(is_accepted.then_some((engine, changes)))
+        });
     let (engine, changes) = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Err(discard_unaccepted(live)),
@@ -125,6 +127,13 @@ pub fn start(
 }
 
 impl FirstCommand {
+    /// A resumed run has none: it no longer knows which files its steps have written.
+    fn snapshot(&self) -> Option<InPlaceSnapshot> {
+        let FirstCommand::Launch(launch) = self else { return None };
+        let context = &launch.submission.context;
+        Some(InPlaceSnapshot { root: context.in_place_snapshot?, taken_at: context.snapshot_time? })
+    }
+
     fn open_mode(&self) -> OpenMode {
         match self {
             FirstCommand::Launch(_) => OpenMode::New,

@@ -230,7 +230,12 @@ fn measure_embedded(
     let nodes = work.nodes;
     let live = directory.join("live");
     std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
-    let config = EmbeddedConfig { directory: live, project: directory.to_owned(), share: None };
+    let config = EmbeddedConfig {
+        directory: live,
+        project: directory.to_owned(),
+        share: None,
+        snapshot: None,
+    };
     let mut embedded = EmbeddedCluster::open(&config, OpenMode::New)?;
     let handle = embedded.handle().clone();
     let watched = handle.watch(WatchFilter::Lifecycle)?;

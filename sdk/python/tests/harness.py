@@ -66,9 +66,11 @@ class Project:
         else:
             shutil.copy(source, self.root)
 
-    def python(self, *args: str | Path, check: bool = True) -> Result:
+    def python(
+        self, *args: str | Path, check: bool = True, env: dict[str, str] | None = None
+    ) -> Result:
         """Runs Python with the SDK on its search path."""
-        env = {"PYTHONPATH": str(SDK / "src"), "PYTHONDONTWRITEBYTECODE": "1"}
+        env = {"PYTHONPATH": str(SDK / "src"), "PYTHONDONTWRITEBYTECODE": "1", **(env or {})}
         result = self._execute([sys.executable, *args], env)
         assert not check or result.returncode == 0, result.stderr
         return result

@@ -51,7 +51,7 @@ impl ExportedProcess {
             foreign_steps: sender,
             secrets: secrets.clone(),
         };
-        let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
+        let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share), None)?;
         let started = engine.runs().follow(WatchDetail::AllChanges).and_then(|changes| {
             engine.runs().import(submission, 0, &records.to_import()).map(|_| changes)
         });

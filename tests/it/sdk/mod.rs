@@ -1,4 +1,5 @@
 //! The Python and Rust SDKs.
 
+mod project_modules;
 mod python;
 mod rust;

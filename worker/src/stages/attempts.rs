@@ -183,6 +183,9 @@ impl Attempts {
         if let Some(socket) = self.socket() {
             variables.push_entry(DATA_SOCKET, socket.path().as_os_str().as_bytes());
             variables.push_entry(DATA_TOKEN, socket.token(start.fence).as_bytes());
+            if let Some(modules) = self.0.modules_of(start) {
+                modules.begin(start, variables);
+            }
         }
         if start.task.environment.container.is_some() && attempt.has_inputs() {
             let inputs = attempt.inputs();

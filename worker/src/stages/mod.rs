@@ -17,6 +17,7 @@ mod jobs;
 mod large_values;
 mod matches;
 mod project_copy;
+mod project_modules;
 mod result_cache;
 mod returned_data;
 mod shared_inputs;
@@ -48,6 +49,8 @@ use extra_threads::OverflowThreads;
 pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
+pub use project_modules::InPlaceSnapshot;
+use project_modules::ProjectModules;
 pub use result_cache::CachePrediction;
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
@@ -236,6 +239,12 @@ impl Stages {
             let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
             *input = AgentInput::StagingFailed { fence, reason };
         }
+        if let Some(modules) = self.workspaces.modules.get() {
+            match input {
+                AgentInput::ProcessEnded(outcome) => modules.end(fence, &outcome.outputs),
+                _ => modules.end(fence, &[]),
+            }
+        }
         if let Some(scratch) = self.workspaces.attempts.release(fence) {
             self.start_threads()?;
             let _ = self.jobs.send(Job::Remove(scratch, None));
@@ -321,12 +330,23 @@ impl Stages {
         self.workspaces.environment.get_or_init(|| environment);
     }
 
+    /// Makes the Python steps that run in place import project modules from this snapshot. Call it
+    /// before the first trial.
+    pub fn set_snapshot(&self, snapshot: InPlaceSnapshot) {
+        self.workspaces
+            .modules
+            .get_or_init(|| ProjectModules::new(&self.workspaces.root, snapshot));
+    }
+
     pub fn secret_caches(&self) -> Arc<SecretCaches> {
         self.workspaces.secret_caches.clone()
     }
 
     pub fn prepare(&mut self, start: StartTrial) -> io::Result<()> {
         self.preparing.insert(start.fence);
+        if let Some(modules) = self.workspaces.modules_of(&start) {
+            modules.prepare(&start);
+        }
         if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
             checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread)?;
         }

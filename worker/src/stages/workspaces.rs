@@ -31,6 +31,7 @@ use super::copy_pool::CopyPool;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
+use super::project_modules::ProjectModules;
 use super::result_cache::CacheState;
 use super::returned_data::Returner;
 use super::shared_inputs::SharedInputs;
@@ -92,6 +93,8 @@ pub struct Workspaces {
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) copy_pool: CopyPool,
+    /// Set if the run is in place and has a snapshot.
+    pub(super) modules: OnceLock<ProjectModules>,
     /// Why files of ended trials cannot be stored at the moment.
     stall_reason: Mutex<Option<String>>,
     /// Set when the workspaces are left to the next daemon.
@@ -126,6 +129,7 @@ impl Workspaces {
             jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
             copy_pool: CopyPool::new(),
+            modules: OnceLock::new(),
             stall_reason: Mutex::default(),
             is_detached: AtomicBool::new(false),
         }
@@ -270,7 +274,9 @@ impl Workspaces {
             }
         };
         let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
-        selected.iter().try_for_each(|tree| unpacker.unpack(tree, &directory))
+        selected.iter().try_for_each(|tree| unpacker.unpack(tree, &directory))?;
+        self.record_unpacked(&selected, &directory);
+        Ok(())
     }
 
     /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored

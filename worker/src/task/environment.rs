@@ -27,6 +27,7 @@ use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
+use super::python::STARTUP_DIR;
 use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, parameters};
 use crate::remove_dir::remove_all;
@@ -65,6 +66,8 @@ pub struct Environments {
     root: PathBuf,
     /// The directory of the package `dagmar`, which every Python in a step can import.
     library: PathBuf,
+    /// The search path of the base environment.
+    python_path: Vec<u8>,
     next_id: u32,
     by_key: HashMap<ScopeKey, SharedEnvironment>,
     /// The latest environment outside of maps. The next step often has a few parameters more.
@@ -90,6 +93,8 @@ struct SharedEnvironment {
     values: BTreeMap<Arc<str>, Value>,
     /// The bytes still available for parameter variables.
     budget: usize,
+    /// The search path, if the task has its own.
+    python_path: Option<Vec<u8>>,
     /// Kept alive because the key holds the addresses of scope and task.
     _keep_alive: (Scope, Option<Arc<Task>>),
     /// For a handler or a finalizer: the steps before it, whose failures are next to `file`.
@@ -132,7 +137,8 @@ impl Environments {
         if !is_buffering_chosen {
             entries.push_entry(PYTHON_UNBUFFERED, b"1");
         }
-        entries.push_entry(PYTHON_PATH, &with_library(python_path.as_bytes(), library));
+        let python_path = with_library(python_path.as_bytes(), library);
+        entries.push_entry(PYTHON_PATH, &python_path);
         batch.push(&Request::DefineEnvironment {
             id: BASE_ID,
             base_id: None,
@@ -143,6 +149,7 @@ impl Environments {
         Environments {
             root,
             library,
+            python_path,
             next_id: BASE_ID + 1,
             by_key: HashMap::new(),
             latest: None,
@@ -214,7 +221,17 @@ impl Environments {
                 trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
             additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
         }
+        if start.task.is_traced() && crate::executor::for_task(&start.task).is_direct() {
+            additions.push_entry(PYTHON_PATH, &self.traced_python_path(&key));
+        }
         Ok(TrialEnvironment { key, id, additions, output })
+    }
+
+    /// The startup modules come first, so that Python lists no other directory before they run.
+    fn traced_python_path(&self, key: &ScopeKey) -> Vec<u8> {
+        let own = self.by_key.get(key).and_then(|shared| shared.python_path.as_ref());
+        let startup = self.library.join(STARTUP_DIR);
+        [startup.as_os_str().as_bytes(), own.unwrap_or(&self.python_path)].join(&b':')
     }
 
     /// Records the end of a trial that was prepared with `key`.
@@ -310,6 +327,7 @@ impl Environments {
         }
         add_run_variables(start, self.is_on_cluster, &mut entries);
         let id = self.define(base_id, &entries, batch);
+        let python_path = if has_own { python_path_in(&entries) } else { None };
         if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
             map_environment.references += 1;
         }
@@ -324,6 +342,7 @@ impl Environments {
             file_stamp,
             values,
             budget,
+            python_path,
             _keep_alive,
             preceding,
         })
@@ -383,6 +402,7 @@ impl Environments {
             file_stamp,
             values,
             budget,
+            python_path: None,
             _keep_alive,
             preceding,
         };
@@ -493,6 +513,14 @@ impl Environments {
 pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
     let dirs = [path, library.as_os_str().as_bytes()];
     dirs.into_iter().filter(|dir| !dir.is_empty()).collect::<Vec<_>>().join(&b':')
+}
+
+fn python_path_in(entries: &PackedStrings) -> Option<Vec<u8>> {
+    let entries = entries.view();
+    let values = entries.iter().filter_map(|entry| {
+        entry.to_bytes().strip_prefix(PYTHON_PATH.as_bytes())?.strip_prefix(b"=")
+    });
+    values.last().map(<[u8]>::to_vec)
 }
 
 fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {

@@ -22,7 +22,7 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 36] = package![
+const PACKAGE: [(&str, &str); 42] = package![
     "__init__.py",
     "_aliases.py",
     "_catalog.py",
@@ -53,8 +53,14 @@ const PACKAGE: [(&str, &str); 36] = package![
     "_preload.py",
     "_runner.py",
     "_runs.py",
+    "_snapshot.py",
+    "_startup/__init__.py",
+    "_startup/_dagmar_imports.py",
+    "_startup/encodings.py",
+    "_startup/sitecustomize.py",
     "_step_api.py",
     "_steps.py",
+    "_tracing.py",
     "_warm.py",
     "_yaml.py",
     "names.py",
@@ -64,6 +70,9 @@ const PACKAGE: [(&str, &str); 36] = package![
 /// Installed as each of `ALIASES`, so that scripts can import `magnus` and `runnable`.
 const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/_alias_shim.py");
 const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
+
+/// In the library: the modules that adapt every Python in a traced step to the tracer.
+pub(super) const STARTUP_DIR: &str = "dagmar/_startup";
 
 /// The worker's installation of the Python SDK.
 pub struct PythonSdk {

@@ -17,12 +17,17 @@ pub const SCRATCH: &str = "DAGMAR_SCRATCH";
 pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 
+/// `NANOSECONDS:PROJECT`, for a Python step that runs in place. It asks its worker about the modules
+/// of the project that have changed since that time.
+pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
+
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 25] = [
+pub const RESERVED: [&str; 26] = [
     ON_CLUSTER,
     SCRATCH,
     DATA_SOCKET,
     DATA_TOKEN,
+    SNAPSHOT,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

@@ -27,7 +27,7 @@ _LENGTH_BYTES = 4
 _DESCRIPTOR_BYTES = 4
 
 #: Handles one reply, and the file that is attached to it.
-_Receiver = Callable[[dict[str, Any], Any], Any]
+Receiver = Callable[[dict[str, Any], Any], Any]
 
 
 class FetchError(OSError):
@@ -159,15 +159,14 @@ def has_worker() -> bool:
     return "DAGMAR_DATA_SOCKET" in os.environ
 
 
-def request(subject: str, name: str, receive: _Receiver) -> list[Any]:
+def request(subject: str, name: str, receive: Receiver) -> list[Any]:
     """Asks the worker for data, and returns what `receive` makes of each reply."""
     if not has_worker():
         raise FetchError(f"cannot fetch `{name}`: this process is not a step of a run")
-    line = json.dumps({"token": os.environ.get("DAGMAR_DATA_TOKEN"), subject: name}) + "\n"
     deadline = None
     while True:
         try:
-            return _exchange(line.encode(), name, receive)
+            return _exchange({subject: name}, name, receive)
         except _DisconnectedError as error:
             deadline = deadline or time.monotonic() + _RECONNECT_SECONDS
             if time.monotonic() > deadline:
@@ -179,14 +178,23 @@ def request(subject: str, name: str, receive: _Receiver) -> list[Any]:
             time.sleep(_RECONNECT_DELAY)
 
 
-def _exchange(line: bytes, name: str, receive: _Receiver) -> list[Any]:
+def request_once(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
+    """Like `request`, but a process that has outlived its run gets no replies."""
+    try:
+        return _exchange(message, name, receive) if has_worker() else []
+    except _DisconnectedError:
+        return []
+
+
+def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
     # `socket` would import several more modules.
     import _socket
 
+    line = json.dumps({"token": os.environ.get("DAGMAR_DATA_TOKEN"), **message}) + "\n"
     connection = _socket.socket(_socket.AF_UNIX)
     results: list[Any] = []
     try:
-        _connect(connection, line)
+        _connect(connection, line.encode())
         while True:
             reply, file = _next_reply(connection)
             if "error" in reply:

@@ -9,6 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from dagmar._errors import PipelineError
+from dagmar._tracing import IS_TRACED
 
 #: The directories that steps search for modules, after their working directory.
 SEARCH_PATH_VARIABLE = "DAGMAR_PYTHONPATH"
@@ -99,7 +100,10 @@ def _would_shadow(directory: str, installed: list[str]) -> bool:
     """Whether a directory has a module that one of the `installed` directories also has."""
     from importlib.machinery import PathFinder
 
-    names = {name.partition(".")[0] for name in os.listdir(directory) if installed}
+    # A step imports the program only for its functions, and must not depend on this listing.
+    if not installed or IS_TRACED:
+        return False
+    names = {name.partition(".")[0] for name in os.listdir(directory)}
     return any(PathFinder.find_spec(name, installed) for name in names - {"", "__pycache__"})
 
 

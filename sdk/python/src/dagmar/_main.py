@@ -12,3 +12,9 @@ if __name__ == "__main__":
     from dagmar._runner import main
 
     main()
+elif __name__ == "__mp_main__":
+    # `multiprocessing` has started a new interpreter, with the step's search path.
+    from dagmar import _snapshot, _tracing
+
+    _snapshot.activate()
+    _tracing.watch_items()

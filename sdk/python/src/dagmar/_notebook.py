@@ -15,6 +15,7 @@ from typing import Any, TextIO
 from dagmar import _data
 from dagmar._parameters import INPUTS
 from dagmar._runner import StepError
+from dagmar._tracing import IS_TRACED
 
 #: A JSON object of the notebook format: the notebook, a cell or an output.
 _Node = dict[str, Any]
@@ -138,7 +139,14 @@ def _create_shell() -> Any:
 
     if importlib.util.find_spec("matplotlib_inline"):
         os.environ.setdefault("MPLBACKEND", "module://matplotlib_inline.backend_inline")
-    return Shell.instance(colors="NoColor")
+    # IPython's history and profile would be inputs of the step, which it then modifies.
+    from traitlets.config import Config
+
+    options: dict[str, Any] = {"config": Config(HistoryManager={"hist_file": ":memory:"})}
+    if IS_TRACED:
+        options["ipython_dir"] = _data.private_directory("ipython")
+        os.makedirs(options["ipython_dir"], exist_ok=True)
+    return Shell.instance(colors="NoColor", **options)
 
 
 def _read(path: str) -> _Node:

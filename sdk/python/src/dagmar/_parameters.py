@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
+from io import FileIO
 from os import putenv
 from typing import Any, NoReturn
+
+from dagmar import _tracing
+from dagmar._tracing import IS_TRACED
 
 #: In increasing order of precedence. With the first two, new names are converted to lower case.
 _PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
@@ -25,7 +29,13 @@ class Inputs:
 
     def all(self) -> dict[str, Any]:
         """All values by name, including the lists that enclosing maps iterate over."""
+        if IS_TRACED:
+            _tracing.all_values()
         return {**self._read("DAGMAR_LISTS"), **self._read("DAGMAR_PARAMETERS")}
+
+    def names_for_error(self) -> set[str]:
+        """All names. A step that catches the error does not depend on them."""
+        return {*self._read("DAGMAR_LISTS"), *self._read("DAGMAR_PARAMETERS")}
 
     def has(self, name: str) -> bool:
         return name in self._read(self._source(name))
@@ -49,6 +59,8 @@ class Inputs:
         self._parsed.clear()
 
     def _source(self, name: str) -> str:
+        if IS_TRACED:
+            _tracing.value(name)
         # The lists can be long, so their file is only read if necessary.
         return "DAGMAR_PARAMETERS" if name in self._read("DAGMAR_PARAMETERS") else "DAGMAR_LISTS"
 
@@ -58,7 +70,9 @@ class Inputs:
             if variable not in self._texts:
                 text = "{}"
                 if path := os.environ.get(variable):
-                    with open(path, "rb", buffering=0) as file:
+                    if IS_TRACED:
+                        _tracing.ignore_next_call()
+                    with FileIO(path) as file:
                         text = file.read().decode()
                 self._texts[variable] = text
             number = str if numbers_as_text else None
@@ -104,7 +118,7 @@ def assign(values: dict[str, Any]) -> None:
     _ASSIGNED.update(values)
     for name, value in values.items():
         text = json.dumps(value, ensure_ascii=False)
-        if INPUTS.has(name) and name in os.environ:
+        if name in os.environ and INPUTS.has(name):
             os.environ[name] = value if isinstance(value, str) else text
         for prefix in _PREFIXES:
             set_variable(os.fsencode(prefix + name), os.fsencode(text))

@@ -10,7 +10,17 @@ from collections.abc import Callable
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any
 
-from dagmar import _coercion, _data, _locations, _metrics, _outputs, _parameters, _preload
+from dagmar import (
+    _coercion,
+    _data,
+    _locations,
+    _metrics,
+    _outputs,
+    _parameters,
+    _preload,
+    _snapshot,
+    _tracing,
+)
 from dagmar._parameters import ENVIRONMENT, INPUTS
 from dagmar._preload import PACKAGE_DIR
 
@@ -63,6 +73,8 @@ def main() -> None:
     global has_started
     mode, target, aliases, *arguments = sys.argv[1:]
     sys.argv = [target]
+    _snapshot.activate()
+    _tracing.watch_items()
     _enter_project()
     if aliases:
         from dagmar._aliases import install_aliases
@@ -95,7 +107,11 @@ def main() -> None:
         sys.stdout.flush()
         # The default hook prints the exception's own traceback, not its third argument.
         error.__traceback__ = _user_frames(error.__traceback__)
-        sys.excepthook(type(error), error, error.__traceback__)
+        print_error = sys.excepthook
+        if print_error is sys.__excepthook__ and _snapshot.has_changed_sources():
+            # The default hook takes the source lines from the files.
+            from traceback import print_exception as print_error
+        print_error(type(error), error, error.__traceback__)
         sys.exit(1)
 
 
@@ -165,7 +181,7 @@ def _user_frames(trace: TracebackType | None) -> TracebackType | None:
         trace = trace.tb_next
     while frames and frames[0][1].startswith((importlib.__file__, "<frozen importlib")):
         frames.pop(0)
-    while frames and frames[-1][1].startswith(PACKAGE_DIR + os.sep):
+    while frames and frames[-1][1].startswith((PACKAGE_DIR + os.sep, "<frozen importlib")):
         frames.pop()
     if not frames:
         # A syntax error in the user's module has no frame there; its message has the location.
@@ -370,7 +386,7 @@ def _argument(name: str, hint: Any, target: str) -> Any:
 
 
 def _missing_parameters(names: list[str], target: str) -> StepError:
-    available = ", ".join(sorted(INPUTS.all())[:20]) or "none"
+    available = ", ".join(sorted(INPUTS.names_for_error())[:20]) or "none"
     listed = " and ".join(f"`{name}`" for name in names)
     plural = "s" if len(names) > 1 else ""
     return StepError(

@@ -38,7 +38,7 @@ def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
         value, literal = _data.load(key), lambda: INPUTS.literal(key)
         is_object = "object" in _data.kinds_in(key)
     else:
-        available = ", ".join(sorted({*INPUTS.all(), *assigned})[:20]) or "none"
+        available = ", ".join(sorted({*INPUTS.names_for_error(), *assigned})[:20]) or "none"
         raise NotFound(f"parameter {key!r} not found; available parameters: {available}")
     if cast_as is None or is_object:
         return value

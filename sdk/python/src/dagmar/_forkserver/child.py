@@ -157,6 +157,8 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         _exit(1)
     if guard:
         guard.invocation = directory, argv
+        if guard.project_modules:
+            guard.check_project_modules()
     _, *sys.argv = b"\0".join(argv).decode(*_FS_CODEC).split("\0")
     try:
         _runner.main()

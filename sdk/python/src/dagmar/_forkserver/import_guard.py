@@ -1,13 +1,15 @@
 """Restarts a child cold when the preloaded modules are not what a cold start would have imported.
 
-That happens in two ways. The step's module sets an environment variable such as `OMP_NUM_THREADS`
+That happens in three ways. The step's module sets an environment variable such as `OMP_NUM_THREADS`
 before it imports a package; packages read these once, often in native code, so any variable may
-matter. Or the step's search path leads to a different file than the server's did.
+matter. Or the step's search path leads to a different file than the server's did. Or the server has
+imported a project module that was edited after the run's submission.
 """
 
 from __future__ import annotations
 
 import builtins
+import contextlib
 import os
 import posix
 import sys
@@ -16,7 +18,8 @@ from importlib.machinery import PathFinder, all_suffixes
 from types import FrameType, ModuleType
 from typing import Any, SupportsIndex
 
-from dagmar import _preload, _runner
+from dagmar import _preload, _runner, _snapshot
+from dagmar._startup._dagmar_imports import read
 
 
 class ImportGuard:
@@ -32,6 +35,12 @@ class ImportGuard:
         self._library_prefixes = tuple(path + os.sep for path in _preload.library_dirs())
         self._original_import: Callable[..., ModuleType] = builtins.__import__
         self._original_environment: dict[bytes, bytes] | None = None
+        #: The path, the source and the status of each preloaded project module.
+        self.project_modules: list[tuple[str, bytes, os.stat_result]] = []
+        for path in _preload.project_files():
+            with contextlib.suppress(OSError):
+                if path.endswith(".py"):
+                    self.project_modules.append((path, *read(path)))
         #: The working directory and the command line of the step; None in the server.
         self.invocation: tuple[bytes, list[bytes]] | None = None
         # `os.environ` calls this before it changes.
@@ -62,6 +71,14 @@ class ImportGuard:
             self._restart_cold()
         return self._original_import(name, globals, locals, fromlist, level)
 
+    def check_project_modules(self) -> None:
+        _snapshot.activate()
+        for path, source, status in self.project_modules:
+            is_recent = _snapshot.is_recent(status.st_ctime_ns)
+            if is_recent and _snapshot.replacement(path) not in (None, source):
+                self._restart_cold()
+            _snapshot.SOURCES[path] = source
+
     def on_shadowed(self, package: str) -> None:
         """Handles a search path that resolves a package differently than the server's did."""
         if not self.invocation:
@@ -78,7 +95,7 @@ class ImportGuard:
         directory, argv = self.invocation
         os.chdir(directory)
         environment = self._original_environment or os.environb
-        os.execve(sys.executable, [os.fsencode(sys.executable), *argv[1:]], environment)
+        posix.execve(sys.executable, [os.fsencode(sys.executable), *argv[1:]], environment)
 
 
 class MissingModules:

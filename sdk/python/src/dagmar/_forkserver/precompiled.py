@@ -8,12 +8,15 @@ from __future__ import annotations
 import _imp
 import contextlib
 import os
+import posix
 import sys
 import warnings
 from importlib import _bootstrap, import_module, machinery
 from itertools import takewhile
 from types import CodeType, ModuleType
 from typing import Any
+
+from dagmar import _snapshot
 
 #: The source and the code of each module, by name.
 _COMPILED: dict[str, tuple[bytes, CodeType]] = {}
@@ -50,18 +53,20 @@ def _source_loader(name: str, path: str) -> machinery.SourceFileLoader:
 def _is_current(name: str, path: str) -> bool:
     source = _COMPILED[name][0]
     try:
-        fd = os.open(path, os.O_RDONLY)
+        fd = posix.open(path, os.O_RDONLY)
         try:
-            return os.read(fd, len(source) + 1) == source
+            is_same = os.read(fd, len(source) + 1) == source
+            is_recent = _snapshot.is_recent(os.fstat(fd).st_ctime_ns)
         finally:
             os.close(fd)
     except OSError:
         return False
+    return is_same and not (is_recent and _snapshot.replacement(path) not in (None, source))
 
 
 class _PrecompiledLoader(machinery.SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
-        code = _COMPILED[self.name][1]
+        _snapshot.SOURCES[self.path], code = _COMPILED[self.name]
         _imp._fix_co_filename(code, self.path)  # type: ignore[attr-defined]
         return code
 

@@ -22,7 +22,7 @@ import os
 import sys
 from typing import NoReturn
 
-from dagmar import _preload, _runner
+from dagmar import _preload, _runner, _snapshot
 from dagmar._forkserver import child, hazards, reseed, warmup
 from dagmar._forkserver.import_guard import ImportGuard, MissingModules, WatchedPath
 
@@ -50,6 +50,9 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         control.sendall(b"\0")
         recorded, sources = _preload.read(preload_file)
         _reopen_streams()
+        if project:
+            # Before the imports, as in a cold start.
+            _snapshot.install()
         missing, hazard = _import_modules(recorded, requested, project, preload_file)
         hazard = hazard or hazards.shared_resources(_CONTROL_FD)
         if not hazard and not project:
@@ -206,10 +209,7 @@ def _shut_down(preload_file: str) -> NoReturn:
 
 def _watched_paths() -> list[str]:
     """The paths that change with the installed packages, the interpreter or a project module."""
-    prefixes = _preload.library_prefixes()
-    files = [_preload.module_file(module) for module in list(sys.modules.values())]
-    project_files = [file for file in files if file and not file.startswith(prefixes)]
-    return [sys.executable, *_preload.library_dirs(), *project_files]
+    return [sys.executable, *_preload.library_dirs(), *_preload.project_files()]
 
 
 def _mtimes(paths: list[str]) -> list[int | None]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 
 import dagmar
-from dagmar import _parameters, _preload, _runner
+from dagmar import _parameters, _preload, _runner, _snapshot
 from dagmar._forkserver import child, precompiled, reseed
 
 try:
@@ -84,6 +84,7 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
         _parameters.reset()
         sys.argv, sys.path[:] = argv, search_path
     _runner.has_started = False
+    _snapshot.SOURCES.clear()
     gc.unfreeze()
     os.chdir(directory)
     os.environb.pop(b"PWD")

@@ -1,0 +1,16 @@
+"""Takes this directory off the search path, and runs the `sitecustomize` that it has hidden."""
+
+import sys
+
+try:
+    # Needed where `encodings` is built in.
+    __import__("_dagmar_imports").install()
+except Exception:
+    # Without the patches a step only has more inputs.
+    pass
+
+sys.path[:] = [entry for entry in sys.path if entry != __file__.rpartition("/")[0]]
+# Python 2 clears the globals of a module that is no longer referenced.
+_SELF = sys.modules.pop(__name__)
+# If there is no other one, `site` ignores the error as usual.
+__import__(__name__)

@@ -1,0 +1,144 @@
+"""What Python does differently in a traced step. These tests need no tracer."""
+
+from __future__ import annotations
+
+import json
+import os
+import py_compile
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from harness import SDK, Project
+
+STARTUP = SDK / "src/dagmar/_startup"
+
+#: Records announcements and listings in the order in which the tracer would see them.
+RECORDER = """
+    import atexit, os, posix, sys
+
+    def access(path, mode, access=posix.access):
+        if isinstance(path, bytes) and path.startswith(b"/dev/null/dagmar/"):
+            CALLS.append(path[17:].decode())
+        return access(path, mode)
+
+    def audit(event, args):
+        if event in ("os.listdir", "os.scandir"):
+            CALLS.append("list " + os.path.relpath(args[0]))
+        elif event == "open" and str(args[0]).endswith(".json"):
+            CALLS.append("open " + os.path.basename(args[0]))
+
+    CALLS, posix.access = [], access
+    sys.addaudithook(audit)
+    atexit.register(lambda: open("calls", "w").write("\\n".join(CALLS)))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _traced(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The tests also show that the user's own `sitecustomize` still runs.
+    project.write("own/sitecustomize.py", RECORDER)
+    monkeypatch.setenv("DAGMAR_TRACED", "1")
+
+
+def python(project: Project, *args: str | Path) -> tuple[str, list[str]]:
+    """The output of Python, and its calls."""
+    path = os.pathsep.join(map(str, [STARTUP, project / "own", project / "src", SDK / "src"]))
+    result = project.python(*args, env={"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""})
+    assert result.stderr == ""
+    return result.stdout, project.read("calls").splitlines()
+
+
+def test_imports_list_no_directories(project: Project) -> None:
+    project.write("src/space/part.py", "VALUE = 1")
+    project.write("package/__init__.py")
+    project.write("package/one.py")
+    project.write("colorsys.py", "VALUE = 2")
+    script = """
+        import colorsys, package, pkgutil, space.part, sys
+        open("late.py", "w").write("VALUE = 3")
+        import late
+        print(space.part.VALUE, colorsys.VALUE, late.VALUE)
+        print(*[it.name for it in pkgutil.iter_modules(package.__path__)])
+        print(any(path.endswith("_startup") for path in sys.path))
+    """
+    project.write("script.py", script)
+    output, calls = python(project, "script.py")
+    assert output == "1 2 3\none\nFalse\n"
+    # These come from `iter_modules`.
+    assert calls == ["list package", "list package/__pycache__"]
+
+
+def test_searches_for_package_metadata_are_announced(project: Project) -> None:
+    project.write("demo-1.5.dist-info/METADATA", "Name: demo\nVersion: 1.5\n")
+    script = "import importlib.metadata as it; print(it.version('demo'))"
+    assert python(project, "-c", script) == ("1.5\n", ["packages", "list ."])
+
+
+@pytest.mark.parametrize("directory", ["src", "site-packages"])
+def test_an_edit_within_the_same_second_is_not_hidden_by_bytecode(
+    project: Project, directory: str
+) -> None:
+    source = project / f"{directory}/edited.py"
+    project.write(f"{directory}/edited.py", "VALUE = 1")
+    os.utime(source, (100.1, 100.1))
+    mode = py_compile.PycInvalidationMode.TIMESTAMP
+    bytecode = py_compile.compile(str(source), invalidation_mode=mode)
+    assert bytecode
+    os.utime(bytecode, (100.2, 100.2))
+    script = f"import sys; sys.path.append({directory!r}); import edited; print(edited.VALUE)"
+    for value in (2, 3):
+        source.write_text(f"VALUE = {value}")
+        os.utime(source, (100.3, 100.3))
+        assert python(project, "-c", script)[0] == f"{value}\n"
+
+
+FUNCTIONS = """
+    import os, subprocess, dagmar
+    def arguments(day, absent=1): pass
+    def everything(**kwargs): pass
+    def api():
+        try: dagmar.get_parameter("absent")
+        except dagmar.NotFound: dagmar.set_parameter(other=1)
+    def variable(): os.getenv("MAGNUS_MAP_VARIABLE")
+    def program(): subprocess.run("true")
+    def nothing(): os.getenv("HOME")
+"""
+
+
+@pytest.mark.parametrize(
+    ("step", "expected"),
+    [
+        ("function steps.arguments", {"value/day", "value/absent"}),
+        ("function steps.everything", {"values", "value/day", "value/other", "value/item"}),
+        ("function steps.api", {"value/absent"}),
+        ("function steps.variable", {"value/item"}),
+        ("function steps.program", {"value/item"}),
+        ("function steps.nothing", set()),
+        ("reducer sum other=json", {"value/other"}),
+    ],
+)
+def test_steps_announce_the_values_that_they_read(
+    project: Project, monkeypatch: pytest.MonkeyPatch, step: str, expected: set[str]
+) -> None:
+    project.write("steps.py", FUNCTIONS)
+    project.write("parameters.json", json.dumps({"day": 1, "other": [2], "item": 3}))
+    monkeypatch.setenv("DAGMAR_PARAMETERS", str(project / "parameters.json"))
+    monkeypatch.setenv("MAGNUS_MAP_VARIABLE", '{"item": 3}')
+    mode, target, *returns = step.split()
+    _, calls = python(project, SDK / "src/dagmar/_main.py", mode, target, "", *returns)
+    assert {call for call in calls if call.startswith("value")} == expected
+    for index, call in enumerate(calls):
+        assert (call == "open parameters.json") == (calls[index - 1] == "ignore")
+
+
+def test_project_modules_are_announced_with_their_hash(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = "def f(): import colorsys"
+    project.write("steps.py", source)
+    monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
+    _, calls = python(project, SDK / "src/dagmar/_main.py", "function", "steps.f", "")
+    digest = sha256(source.encode()).hexdigest()
+    assert calls == ["ignore", f"module/{digest}{project / 'steps.py'}"]
