@@ -41,7 +41,7 @@ def test_edits_during_a_run_are_not_imported(project: Project, warm: object) -> 
         "package": call("import_package", after="report"),
         "generate": call("generate", after="package"),
         "generated": call("import_generated", after="generate"),
-        "fail": call("fail", after="generated"),
+        "raise": call("fail", after="generated"),
         "wrapped": call("use_wrapped_functions", after="generated"),
     }
     project.write("pipeline.yaml", json.dumps({"warm": warm, "steps": steps}))
@@ -58,7 +58,7 @@ def test_edits_during_a_run_are_not_imported(project: Project, warm: object) -> 
     assert f"dagmar: helper.py {NOTE}" in report
     assert without_notes(project.logs("package")) == "old old\n"
     assert project.logs("generated") == "new None\n"
-    assert 'in fail\n    def fail(): raise ValueError("old")\n' in project.logs("fail")
+    assert 'in fail\n    def fail(): raise ValueError("old")\n' in project.logs("raise")
     wrapped = project.logs("wrapped")
     assert wrapped.endswith("No such file or directory: 'missing'\n")
     assert wrapped.count('File "') == 1

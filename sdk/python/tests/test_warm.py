@@ -94,7 +94,6 @@ def test_fast_import_matches_a_regular_import(project: Project) -> None:
 
 
 def test_preloaded_program_does_not_start_a_run(project: Project) -> None:
-    project.write("edited.py", "IS_NEW = 0\n")
     steps = {"report": call("preloaded_program.report")}
     project.run(warm_pipeline(steps, "preloaded_program", warm=["preloaded_program"]))
     assert project.logs("report") == "True\n"
