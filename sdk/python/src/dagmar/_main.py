@@ -17,4 +17,5 @@ elif __name__ == "__mp_main__":
     from dagmar import _snapshot, _tracing
 
     _snapshot.activate()
-    _tracing.watch_items()
+    if _tracing.IS_TRACED:
+        _tracing.watch_items()

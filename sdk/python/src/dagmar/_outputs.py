@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import posix
 from typing import Any
 
 #: Starts a line that holds JSON, as in RFC 7464. No parameter name can contain this character.
@@ -29,7 +30,8 @@ def append(records: list[str]) -> None:
     if not path:
         return
     data = "".join(records).encode("utf-8", "surrogatepass")
-    fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
+    # Unlike `os.open`, this is never wrapped, and so dirties fewer pages in a fork.
+    fd = posix.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
     try:
         while data:
             data = data[os.write(fd, data) :]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from io import FileIO
 from os import putenv
 from typing import Any, NoReturn
@@ -15,6 +16,9 @@ from dagmar._tracing import IS_TRACED
 #: In increasing order of precedence. With the first two, new names are converted to lower case.
 _PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
 _ENCODED_PREFIXES = tuple(map(os.fsencode, _PREFIXES))
+
+#: The arguments that make `bytes.decode` equivalent to `os.fsdecode`.
+FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 #: The dictionary behind `os.environb`. Using it directly dirties fewer pages in a fork.
 ENVIRONMENT: dict[bytes, bytes] = getattr(os.environb, "_data", os.environb)  # type: ignore[arg-type]

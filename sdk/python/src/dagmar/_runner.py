@@ -74,7 +74,8 @@ def main() -> None:
     mode, target, aliases, *arguments = sys.argv[1:]
     sys.argv = [target]
     _snapshot.activate()
-    _tracing.watch_items()
+    if _tracing.IS_TRACED:
+        _tracing.watch_items()
     _enter_project()
     if aliases:
         from dagmar._aliases import install_aliases

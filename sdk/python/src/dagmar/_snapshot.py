@@ -18,7 +18,7 @@ from types import CodeType
 from typing import Any, BinaryIO
 
 from dagmar import _data, _tracing
-from dagmar._parameters import ENVIRONMENT
+from dagmar._parameters import ENVIRONMENT, FS_CODEC
 from dagmar._startup._dagmar_imports import after_import, checked_code, is_library, read
 
 _NANOSECONDS = 1_000_000_000
@@ -42,8 +42,8 @@ def activate() -> None:
     """Imports from the snapshot from now on, if the step has one."""
     global _project, _threshold_ns
     if value := ENVIRONMENT.get(b"DAGMAR_SNAPSHOT"):
-        threshold, _, project = value.partition(b":")
-        _threshold_ns, _project = int(threshold), os.fsdecode(project).rstrip("/") + "/"
+        threshold, _, project = value.decode(*FS_CODEC).partition(":")
+        _threshold_ns, _project = int(threshold), project.rstrip("/") + "/"
         if not _is_installed:
             install()
 

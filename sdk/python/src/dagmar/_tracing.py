@@ -47,7 +47,7 @@ def module(path: str, source: bytes) -> None:
 
 def watch_items() -> None:
     """Announces the items of the enclosing maps when the step or its programs can read them."""
-    names = list(json.loads(os.environ.get(_ITEMS_VARIABLE, "{}"))) if IS_TRACED else []
+    names = list(json.loads(os.environ.get(_ITEMS_VARIABLE, "{}")))
     if not names:
         return
     variable = (_ITEMS_VARIABLE, _ITEMS_VARIABLE.encode())

@@ -268,7 +268,8 @@ fn reserved_variables_are_never_inherited() {
         // Only functions get the first of these, and only closing steps the others.
         let others = ["DAGMAR_AHEAD", "DAGMAR_STATE", "DAGMAR_FAILURES"];
         // These are added with the attempt's scratch directory.
-        let of_attempt = ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN", "DAGMAR_SNAPSHOT"];
+        let of_attempt =
+            ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN", "DAGMAR_SNAPSHOT"];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
         assert_eq!(matching.len(), count, "{name}: {matching:?}");
         assert!(matching.iter().all(|entry| !entry.ends_with("=forged")), "{matching:?}");

@@ -5,6 +5,7 @@ from __future__ import annotations
 import _signal
 import gc
 import os
+import posix
 import stat
 import sys
 import time
@@ -31,8 +32,6 @@ _OOM_SCORE_FILE = b"/proc/self/oom_score_adj"
 #: Most messages are shorter than this, and take a single read.
 _FIRST_READ_BYTES = 4 << 10
 
-#: The arguments that make `bytes.decode` equivalent to `os.fsdecode`.
-_FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 #: The file descriptors that the step inherited.
 _INHERITED_FDS = [0, 1, 2]
@@ -87,7 +86,7 @@ class ProcessState:
                 sys.path[:] = [_join(cwd, relative[p]) if p in relative else p for p in sys.path]
 
     def _publish_fence(self, fence: bytes) -> None:
-        memory = os.open(b"/proc/self/mem", os.O_RDWR)
+        memory = posix.open(b"/proc/self/mem", os.O_RDWR)
         os.pwrite(memory, fence.rjust(_FENCE_DIGITS, b"0"), self._fence_address)
         os.close(memory)
 
@@ -120,7 +119,7 @@ def _fence_address() -> int:
 
 
 def set_oom_score(score: bytes) -> None:
-    fd = os.open(_OOM_SCORE_FILE, os.O_RDWR)
+    fd = posix.open(_OOM_SCORE_FILE, os.O_RDWR)
     os.write(fd, score)
     os.close(fd)
 
@@ -159,7 +158,7 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         guard.invocation = directory, argv
         if guard.project_modules:
             guard.check_project_modules()
-    _, *sys.argv = b"\0".join(argv).decode(*_FS_CODEC).split("\0")
+    _, *sys.argv = b"\0".join(argv).decode(*_parameters.FS_CODEC).split("\0")
     try:
         _runner.main()
     except SystemExit as exit_:
