@@ -21,6 +21,7 @@ use dagmar_daemon::{clock, spawn_thread};
 use dagmar_storage::{code_snapshot, files};
 use dagmar_submission::code_changes::{Baseline, DeclaredOutputs};
 use dagmar_submission::in_place_snapshot;
+use dagmar_worker::stages::InPlaceSnapshot;
 
 use crate::foreground::FirstCommand;
 use crate::live_directory::LiveRun;
@@ -70,6 +71,13 @@ impl RecordedCode {
             saved?;
         }
         Ok(Some(code))
+    }
+
+    /// The snapshot from which Python steps import the project's modules. Nobody edits a fresh
+    /// directory.
+    pub fn snapshot(&self) -> Option<InPlaceSnapshot> {
+        let context = Some(&self.context).filter(|context| runs_in_working_tree(context))?;
+        Some(InPlaceSnapshot { root: context.in_place_snapshot?, taken_at: context.snapshot_time? })
     }
 
     /// Starts to look for changes of the working tree, if steps run in it.

@@ -18,6 +18,7 @@ mod large_values;
 mod matches;
 mod project_copy;
 mod replay;
+mod project_modules;
 mod returned_data;
 mod shared_inputs;
 mod spare_inputs;
@@ -50,7 +51,8 @@ use extra_threads::OverflowThreads;
 pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
-
+pub use project_modules::{InPlaceSnapshot};
+use project_modules::{ProjectModules};
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
@@ -253,6 +255,12 @@ impl Stages {
             let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
             *input = AgentInput::StagingFailed { fence, reason };
         }
+        if let Some(modules) = self.workspaces.modules.get() {
+            match input {
+                AgentInput::ProcessEnded(outcome) => modules.end(fence, &outcome.outputs),
+                _ => modules.end(fence, &[]),
+            }
+        }
         if let Some(scratch) = self.workspaces.attempts.release(fence) {
             self.start_threads()?;
             let _ = self.jobs.send(Job::Remove(scratch, None));
@@ -345,7 +353,15 @@ impl Stages {
 
     /// Makes the cache look at the host again, which a process may have changed.
     pub fn note_process_end(&self) {
-        self.workspaces.cache.memos.note_process_end();
+        self.workspaces.cache.memos.note_host_change();
+    }
+
+    /// Makes the Python steps that run in place import project modules from this snapshot. Call it
+    /// before the first trial.
+    pub fn set_snapshot(&self, snapshot: InPlaceSnapshot) {
+        self.workspaces
+            .modules
+            .get_or_init(|| ProjectModules::new(&self.workspaces.root, snapshot));
     }
 
     pub fn secret_caches(&self) -> Arc<SecretCaches> {
@@ -354,6 +370,9 @@ impl Stages {
 
     pub fn prepare(&mut self, start: StartTrial) -> io::Result<()> {
         self.preparing.insert(start.fence);
+        if let Some(modules) = self.workspaces.modules_of(&start) {
+            modules.prepare(&start);
+        }
         if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
             checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread)?;
         }

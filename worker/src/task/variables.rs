@@ -24,8 +24,12 @@ pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
 /// The directory in which a managed environment finds the editable packages of the project.
 pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 
+/// `NANOSECONDS:PROJECT`, for a Python step that runs in place. It asks its worker about the modules
+/// of the project that have changed since that time.
+pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
+
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 28] = [
+pub const RESERVED: [&str; 29] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -33,6 +37,7 @@ pub const RESERVED: [&str; 28] = [
     DATA_TOKEN,
     ENVIRONMENT_REPORT,
     EDITABLE_ROOT,
+    SNAPSHOT,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

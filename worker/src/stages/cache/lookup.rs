@@ -347,7 +347,12 @@ impl Trial<'_> {
         let inputs = match verdicts.get(&blob) {
             Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
             Some(known) => known.value.0.clone(),
-            None => Arc::new(SharedInputs::load(self.workspaces, blob)?),
+            None => {
+                let inputs = SharedInputs::load(self.workspaces, blob)?;
+                let paths = inputs.0.iter().map(|input| &input.path);
+                lock(&self.run.shared_paths).extend(paths.filter(|it| it.is_in_project()).cloned());
+                Arc::new(inputs)
+            }
         };
         let comparison = Comparison::of(&inputs.0, view, Some(&self.salt));
         if verdicts.len() >= VERDICTS_MAX {
@@ -384,7 +389,12 @@ impl Trial<'_> {
         let Hit { result, trace, restoration } = hit;
         let traced = trace.result.unwrap_or_default();
         let log = traced.log.map(|blob| workspaces.read_blob(blob)).transpose()?;
-        restoration.apply(workspaces, self.project)?;
+        let is_shared = restoration.paths().any(|it| lock(&self.run.shared_paths).contains(it));
+        let applied = restoration.apply(workspaces, self.project);
+        if is_shared {
+            workspaces.cache.memos.note_host_change();
+        }
+        applied?;
         if self.is_in_place() {
             lock(&self.run.written).extend(trace.writes.into_iter().map(|write| write.path));
         }

@@ -20,7 +20,7 @@ use dagmar_supervisor::sync::lock;
 
 use super::key::FixedKey;
 
-/// What was read from the host is trusted for this long, unless a process ends.
+/// What was read from the host is trusted for this long, unless a step changes the host.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// A table with more entries starts anew.
 const RUNS_MAX: usize = 16;
@@ -30,7 +30,7 @@ const STEPS_MAX: usize = 64;
 pub struct Memos {
     /// A retry has another origin, and other files.
     runs: Mutex<HashMap<(RunNo, i64), Arc<RunMemo>>>,
-    processes_ended: AtomicU64,
+    host_changes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -41,6 +41,8 @@ pub struct RunMemo {
     pub snapshot: OnceLock<Tree>,
     /// The project files that traced steps have written, or would have without a hit.
     pub written: Mutex<HashSet<TracedPath>>,
+    /// The project paths among the shared inputs that have a verdict.
+    pub shared_paths: Mutex<HashSet<TracedPath>>,
     /// The files that traces of the run have stored, by hash.
     pub stored: Mutex<HashMap<Digest, FileContent>>,
     /// The packed files of the whole catalog, by hash.
@@ -76,19 +78,19 @@ pub struct Fresh<T> {
 #[derive(Clone, Copy)]
 pub struct Moment {
     time: Instant,
-    processes_ended: u64,
+    host_changes: u64,
 }
 
 impl Memos {
-    /// The process may have changed any file.
-    pub fn note_process_end(&self) {
-        self.processes_ended.fetch_add(1, Ordering::SeqCst);
+    /// Drops all that was read from the host.
+    pub fn note_host_change(&self) {
+        self.host_changes.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(super) fn now(&self) -> Moment {
         Moment {
             time: Instant::now(),
-            processes_ended: self.processes_ended.load(Ordering::SeqCst),
+            host_changes: self.host_changes.load(Ordering::SeqCst),
         }
     }
 
@@ -106,7 +108,7 @@ impl<T> Fresh<T> {
     }
 
     pub fn get(&self, now: Moment) -> Option<&T> {
-        let is_fresh = now.processes_ended <= self.read_at.processes_ended
+        let is_fresh = now.host_changes <= self.read_at.host_changes
             && now.time.saturating_duration_since(self.read_at.time) < FRESH_FOR;
         is_fresh.then_some(&self.value)
     }

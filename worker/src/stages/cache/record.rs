@@ -13,7 +13,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
 use dagmar_storage::trace::{
-    Doubt, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult, Write,
+    Doubt, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult, Write,
 };
 use dagmar_storage::tree::BlobSink;
 use dagmar_storage::{CacheEntry, CachedResult, ResultCache};
@@ -326,11 +326,13 @@ impl Recorder<'_> {
     fn split_shared(&self, inputs: &mut Vec<Input>, last: &SharedInputs) -> Arc<SharedInputs> {
         let (is_in_place, project) = (self.trial.is_in_place(), self.trial.project);
         let mut installations = Installations::new(project);
-        let is_external = |input: &mut Input| {
-            !input.path.is_in_project() || is_in_place && installations.contains(&input.path)
+        let is_shareable = |input: &mut Input| {
+            // Python looks for every library in the project first.
+            let is_absent = input.observed == Observation::State(FileState::Absent);
+            !input.path.is_in_project() || is_in_place && (is_absent || installations.contains(&input.path))
         };
-        let external = inputs.extract_if(.., is_external).collect();
-        let (shared, own) = share(external, last);
+        let shareable = inputs.extract_if(.., is_shareable).collect();
+        let (shared, own) = share(shareable, last);
         inputs.extend(own);
         inputs.sort_unstable();
         Arc::new(shared)

@@ -14,6 +14,7 @@ use crate::run_as;
 /// The disk as the task user sees it, and in a dry run the changes that earlier steps would make.
 #[derive(Clone, Copy)]
 pub struct StepView<'a> {
+    trial: &'a Trial<'a>,
     files: LiveFiles<'a>,
     pub predicted: Option<&'a PredictedFiles>,
 }
@@ -27,9 +28,9 @@ pub struct PredictedFiles {
 }
 
 impl<'a> StepView<'a> {
-    pub fn of(trial: &Trial<'a>, predicted: Option<&'a PredictedFiles>) -> Self {
+    pub fn of(trial: &'a Trial<'a>, predicted: Option<&'a PredictedFiles>) -> Self {
         let files = LiveFiles { project: trial.project, hashes: trial.workspaces.file_hashes() };
-        StepView { files, predicted }
+        StepView { trial, files, predicted }
     }
 }
 
@@ -57,9 +58,8 @@ impl FileView for StepView<'_> {
         Some(names)
     }
 
-    /// Modules are imported from the disk.
     fn module(&self, path: &TracedPath) -> Option<FileState> {
-        self.state(path)
+        self.trial.workspaces.module_state(self.trial.start, path).or_else(|| self.state(path))
     }
 }
 

@@ -275,7 +275,8 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_EDITABLE_ROOT",
         ];
         // These are added with the attempt's scratch directory.
-        let of_attempt = ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN"];
+        let of_attempt =
+            ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN", "DAGMAR_SNAPSHOT"];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
         assert_eq!(matching.len(), count, "{name}: {matching:?}");
         assert!(matching.iter().all(|entry| !entry.ends_with("=forged")), "{matching:?}");
