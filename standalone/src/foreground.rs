@@ -89,7 +89,7 @@ pub fn start(
     let code = RecordedCode::at_start(directory, &live, &command)?;
     let (run, mode) = (live.run().clone(), command.open_mode());
     let snapshot = code.as_ref().and_then(RecordedCode::snapshot);
-let opened = EmbeddedCluster::for_live_run(&live, mode, None, snapshot).and_then(|engine| {
+    let opened = EmbeddedCluster::for_live_run(&live, mode, None, snapshot).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
         let is_accepted = command.apply(&engine.runs(), &run)?;

@@ -128,7 +128,7 @@ fn runs_in_working_tree(context: &RunContext) -> bool {
 }
 
 /// Takes a new snapshot. The attempts so far keep the one that they had.
-fn replace_snapshot(
+pub(crate) fn replace_snapshot(
     directory: &StandaloneBackend,
     graph: &[u8],
     context: &mut RunContext,

@@ -82,7 +82,7 @@ impl WorkingTree for StandaloneBackend {
     fn restore(
         &self,
         archive: &Archive,
-        submission: &Submission,
+        submission: &mut Submission,
         plan: &RetryPlan,
         written: &WrittenFiles,
     ) -> Result<(), Error> {
@@ -96,7 +96,11 @@ impl WorkingTree for StandaloneBackend {
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        files.restore(&self.project)
+        files.restore(&self.project)?;
+        if submission.context.in_place_snapshot.is_none() {
+            return Ok(());
+        }
+        crate::recorded_code::replace_snapshot(self, &submission.graph, &mut submission.context)
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {

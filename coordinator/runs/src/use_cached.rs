@@ -21,7 +21,7 @@ pub(crate) fn submit(
     submission.context.original_run_id = Some(source.to_string());
     let (archive, plan) = plan(backend, &submission, source)?;
     if let Some(tree) = backend.working_tree() {
-        tree.restore(&archive, &submission, &plan.steps, &plan.findings.written)?;
+        tree.restore(&archive, &mut submission, &plan.steps, &plan.findings.written)?;
     }
     let import = ImportedSteps { generation: 0, steps: plan.steps.encode_steps() };
     let started = backend.start(RunLaunch { submission, import: Some(import) }, mode)?;

@@ -47,11 +47,11 @@ pub trait WorkingTree: LocalWorker {
     ) -> Result<(), Error>;
 
     /// Puts the files of kept steps back where these steps wrote them. Changes nothing if
-    /// [`Self::check_restore`] would fail for one of them.
+    /// [`Self::check_restore`] would fail for one of them. The submission gets a snapshot with them.
     fn restore(
         &self,
         archive: &Archive,
-        submission: &Submission,
+        submission: &mut Submission,
         plan: &RetryPlan,
         written: &WrittenFiles,
     ) -> Result<(), Error>;

@@ -33,7 +33,7 @@ use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
-use super::project_modules::{ProjectModules};
+use super::project_modules::ProjectModules;
 use super::returned_data::Returner;
 use super::shared_inputs::SharedInputs;
 use super::{

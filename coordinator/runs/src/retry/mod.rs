@@ -49,7 +49,12 @@ pub fn retry(
             &mut next.submission,
         )?;
     } else if let Some(tree) = backend.working_tree() {
-        tree.restore(&archive, &next.submission, &next.plan.steps, &next.plan.findings.written)?;
+        tree.restore(
+            &archive,
+            &mut next.submission,
+            &next.plan.steps,
+            &next.plan.findings.written,
+        )?;
     }
     let import =
         ImportedSteps { generation: next.generation, steps: next.plan.steps.encode_steps() };

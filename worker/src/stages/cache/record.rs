@@ -13,7 +13,8 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
 use dagmar_storage::trace::{
-    Doubt, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult, Write,
+    Doubt, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult,
+    Write,
 };
 use dagmar_storage::tree::BlobSink;
 use dagmar_storage::{CacheEntry, CachedResult, ResultCache};
@@ -329,7 +330,8 @@ impl Recorder<'_> {
         let is_shareable = |input: &mut Input| {
             // Python looks for every library in the project first.
             let is_absent = input.observed == Observation::State(FileState::Absent);
-            !input.path.is_in_project() || is_in_place && (is_absent || installations.contains(&input.path))
+            !input.path.is_in_project()
+                || is_in_place && (is_absent || installations.contains(&input.path))
         };
         let shareable = inputs.extract_if(.., is_shareable).collect();
         let (shared, own) = share(shareable, last);
