@@ -80,13 +80,15 @@ pub fn ended_run(
     let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
     blobs::download(store, &fetch, &|it| blobs::follow_run(it, archive.run_log()?)).map_err(
         |error| {
-            let is_lost = |blob| {
-                !store.contains(blob) && fetch(&[blob]).is_err_and(|it| it.code == error.code)
-            };
             let is_missing =
-                matches!(error.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
-            let lost =
-                if is_missing { lost_results(&archive, store, &is_lost) } else { Vec::new() };
+                |it: &Error| matches!(it.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
+            let is_lost =
+                |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|it| is_missing(&it));
+            let lost = if is_missing(&error) {
+                lost_results(&archive, store, &is_lost)
+            } else {
+                Vec::new()
+            };
             lost.into_iter().fold(error, Error::with_detail)
         },
     )?;

@@ -1,5 +1,5 @@
 //! The code of a live run in place: a new snapshot for each `resume`, and changes of the working
-//! tree while steps run (decision 0062).
+//! tree while steps run (decision 0061).
 //!
 //! The context in a run's log is immutable. What is learned later is kept in the live directory,
 //! and replaces that part of the context in run logs and in the archive.

@@ -1,4 +1,4 @@
-//! Tasks that return their result in an earlier run instead of running (decision 0066).
+//! Tasks that return their result in an earlier run instead of running (decision 0065).
 
 use super::Task;
 use super::codec::{DecodeError, malformed, wire};

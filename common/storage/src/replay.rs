@@ -1,4 +1,4 @@
-//! The results that the steps of a reproduction return instead of running (decision 0066).
+//! The results that the steps of a reproduction return instead of running (decision 0065).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -47,7 +47,7 @@ const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
-const UI_METHODS: [&str; 22] = [
+const UI_METHODS: [&str; 23] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
@@ -55,6 +55,7 @@ const UI_METHODS: [&str; 22] = [
     "DiagramService/GetTimeline",
     "RunService/ApproveStep",
     "RunService/CancelRun",
+    "RunService/DiffRuns",
     "RunService/EstimateEndTime",
     "RunService/ExplainRun",
     "RunService/GetCaller",

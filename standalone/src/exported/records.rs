@@ -156,21 +156,21 @@ impl StepRecords {
 
     /// Downloads the artifacts of all steps.
     pub fn download_artifacts(&self, store: &ExportStore) -> Result<(), Error> {
-        store.download_referenced(&|references| self.follow_artifacts(references))
+        store.download_referenced(&|references| self.follow(OutputKind::File, references))
     }
 
-    /// Downloads only the listings of directories, by reading them.
+    /// Downloads only the environments, and the listings of directories.
     pub fn download_listings(&self, store: &ExportStore) -> Result<(), Error> {
-        self.follow_artifacts(&mut References::new(store, &mut |_| {}))
+        store
+            .download_referenced(&|references| self.follow(OutputKind::Environment, references))?;
+        self.follow(OutputKind::File, &mut References::new(store, &mut |_| {}))
     }
 
-    fn follow_artifacts(&self, references: &mut References<'_>) -> Result<(), Error> {
+    fn follow(&self, kind: OutputKind, references: &mut References<'_>) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        // The copies of the run log list the environments.
-        let is_needed =
-            |key: &str| OutputKind::File.matches(key) || OutputKind::Environment.matches(key);
-        let mut artifacts = outputs.filter(|(key, _)| is_needed(key));
-        artifacts.try_for_each(|(key, value)| references.value(key, value))
+        outputs
+            .filter(|(key, _)| kind.matches(key))
+            .try_for_each(|it| references.value(&it.0, &it.1))
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records

@@ -361,11 +361,10 @@ impl ExportedRun {
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
         // Sinks need them. A failure is reported as their error, not the run's.
-        let _ = if run_log.record.context.catalog_address().is_some() {
-            records.download_artifacts(&self.store)
-        } else {
-            records.download_listings(&self.store)
-        };
+        let _ = records.download_listings(&self.store);
+        if run_log.record.context.catalog_address().is_some() {
+            let _ = records.download_artifacts(&self.store);
+        }
         archiving::archive(&self.project, &process.live, run_log, None)
     }
 }

@@ -20,7 +20,8 @@ steps:
     catalog: {put: [same, own]}
 ";
 
-/// A project whose runs all have the same snapshot: one blob, which lists no files.
+/// A project whose runs all have the same snapshot, which lists no files. With their
+/// environment they share two blobs.
 fn unrecorded_project(pipeline: &str) -> TestProject {
     let project = TestProject::with(pipeline);
     project.write(".gitignore", "*\n");
@@ -39,9 +40,9 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
     assert_not_stored(&project.path(".dagmar"), &["first canary"]);
     assert_eq!(project.dagmar(&["ls", "-q"]).out, "two\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 3, "the files of the other run stay");
+    assert_eq!(project.list(".dagmar/catalog").len(), 4, "the files of the other run stay");
     let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
-    assert_eq!(removed.out, "removed 1 run and 3 files\n", "{}", removed.err);
+    assert_eq!(removed.out, "removed 1 run and 4 files\n", "{}", removed.err);
     assert_eq!(project.list(".dagmar/catalog"), Vec::<String>::new());
     let refused = project.dagmar(&["rm"]);
     assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
@@ -97,7 +98,7 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
     };
     let project = unrecorded_project(steps);
     check(&|arguments| project.dagmar(arguments));
-    assert_eq!(project.list(".dagmar/catalog").len(), 3);
+    assert_eq!(project.list(".dagmar/catalog").len(), 4);
     let cluster = Cluster::with(steps);
     check(&|arguments| cluster.dagmar(arguments));
 }
@@ -115,7 +116,7 @@ fn unreferenced_files_are_deleted_after_a_grace_period() {
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 28 bytes\n");
     make_old(&orphan);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 3, "the run names them");
+    assert_eq!(project.list(".dagmar/catalog").len(), 4, "the run names them");
 }
 
 #[test]

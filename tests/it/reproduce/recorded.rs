@@ -43,6 +43,7 @@ steps:
   b: {needs: [a], command: 'echo text=$(cat between.txt) >> $DAGMAR_OUTPUT'}
 ",
     );
+    project.write(".gitignore", ".hidden");
     project.write(".hidden", "raw");
     dagmar(&project, "run --trace --run-id r", 0);
     let other = imported(&project, "r");
@@ -59,6 +60,7 @@ steps:
 fn an_input_that_an_untraced_run_did_not_record_is_named() {
     let project =
         TestProject::with("steps: {a: {command: 'cp .hidden out', catalog: {put: [out]}}}");
+    project.write(".gitignore", ".hidden");
     project.write(".hidden", "raw");
     dagmar(&project, "run --run-id r", 0);
     let reproduced = dagmar(&project, "reproduce r", DIFFERENT);

@@ -65,6 +65,7 @@ steps:
   join: {needs: [fetch], cache: true, command: 'sh join.sh >> $DAGMAR_OUTPUT'}
 ",
     );
+    project.write(".gitignore", ".day");
     project.write("join.sh", "echo all=$(cat fetched .day data)");
     for (run, text) in [("r", "old"), ("s", "new")] {
         project.write(".day", text);

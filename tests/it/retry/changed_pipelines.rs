@@ -129,7 +129,7 @@ fn a_shorter_list_is_a_change_though_no_step_runs() {
 
 const SORTED: &str = "
 steps:
-  a: {trace: true, command: 'sort -o t t', catalog: {put: [t]}}
+  a: {command: 'sort -o t t', catalog: {put: [t]}}
   b: {needs: [a], command: 'echo z >> t; false', catalog: {get: [t]}}
 ";
 

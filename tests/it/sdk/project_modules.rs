@@ -97,6 +97,7 @@ steps:
   package: {command_type: python, command: steps.report, needs: [wait], with: {name: lib.a.b}}
 ",
     );
+    std::fs::create_dir_all(project.path("lib/a")).unwrap();
     project.write("lib/a/__init__.py", "");
     project.write("lib/a/b.py", "VERSION = 'old'\n");
     run_with_edit(&project, || {

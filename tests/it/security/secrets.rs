@@ -179,10 +179,12 @@ fn a_step_without_its_secret_does_not_start() {
 fn secrets_can_come_from_a_program() {
     let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
     let project = TestProject::with(&pipeline_with_secret(command, "KEY"));
+    project.write(".gitignore", "of-*");
     project.write("of-KEY", "a canary\n");
     assert_secret_is_passed(&project, &[]);
     let project = TestProject::with(&pipeline_with_secret("{type: 'exec:test'}", "KEY"));
     let response = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
+    project.write(".gitignore", "dagmar-test");
     project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{response}\n"));
     fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
         .expect("it is ours");

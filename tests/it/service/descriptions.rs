@@ -79,7 +79,8 @@ steps:
 
         assert_success(target.dagmar(&["run", "--run-id", "third", "--use-cached", "first"]));
         let third = steps("third");
-        assert_eq!(attempts(&third)[..3], [0; 3], "{third:#}");
+        assert_eq!(third["cached"]["cache"]["from"], "first/cached");
+        assert_eq!(attempts(&third)[1..3], [0; 2], "{third:#}");
 
         assert_success(target.dagmar(&["retry", "first"]));
         let retried = steps("first");

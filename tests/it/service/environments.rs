@@ -14,7 +14,7 @@ const PIPELINE: &str = "
 parameters: {old: '1.0', new: '2.0'}
 steps:
   first: {command: 'true', env: {PATH: 'VENV/bin:/usr/bin:/bin'}}
-  function: {needs: [first], command_type: python, command: 'lambda: None', python: VENV}
+  function: {needs: [first], command_type: python, command: gc.enable, python: VENV}
   upgrade:
     needs: [function]
     command: cd VENV/lib/*/site-packages; mv Tiny_Tool-$old.dist-info Tiny_Tool-$new.dist-info

@@ -60,7 +60,7 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         );
         let outputs = ["a", "b", "other"].map(|step| output_of(target, step));
         assert_eq!(outputs, ["a1\na2\n", "b1\nb2\n", "7\n"]);
-        assert_contains(&dagmar(target, "retry r", 1).err, &["nothing has changed since"]);
+        assert_contains(&dagmar(target, "retry r", 1).err, &["has changed since"]);
 
         target.project.write("pipeline.yaml", &SCRIPTS.replace("echo $n", "echo n is $n"));
         let retried = dagmar(target, "retry r", 0).err;

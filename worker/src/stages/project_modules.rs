@@ -1,4 +1,4 @@
-//! Which version of a project module a Python step imports when it runs in place (decision 0063).
+//! Which version of a project module a Python step imports when it runs in place (decision 0062).
 //!
 //! It is the version in the run's snapshot, unless a step of the run may have written the file. A
 //! step asks only about files that have changed since the snapshot was taken.

@@ -1,4 +1,4 @@
-//! Steps of a reproduction that return their recorded result instead of running (decision 0066).
+//! Steps of a reproduction that return their recorded result instead of running (decision 0065).
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;

@@ -1,4 +1,4 @@
-//! Reproductions: new runs on the recorded inputs of an ended one (decision 0066).
+//! Reproductions: new runs on the recorded inputs of an ended one (decision 0065).
 //!
 //! [`project`] restores the files that the original found, [`results`] collects what the steps that
 //! must not run return instead, and [`report`](mod@report) compares the two runs afterwards.

@@ -41,6 +41,9 @@ use crate::images::{self, ImagesByName};
 use crate::steps::{TaskIndex, for_each_step};
 use crate::{RunBackend, WorkingTree, blobs};
 
+/// A step names this many doubts as reasons.
+const DOUBTS_MAX: usize = 5;
+
 /// What invalidates a result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InvalidationScope {
@@ -259,9 +262,9 @@ impl<'a> StepReview<'a> {
         let comparison = self.traces.compare(trace, attempt)?;
         let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
         let is_new_run = self.scope == InvalidationScope::NewRun;
-        let mut doubts = trace.doubts.iter();
-        let doubt = doubts.find(|it| is_new_run || matches!(it, Doubt::ChangedWhileRunning(_)));
-        reasons.extend(doubt.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
+        let counts = |it: &&Doubt| is_new_run || matches!(it, Doubt::ChangedWhileRunning(_));
+        let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
+        reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
         if is_new_run {
             reasons.extend(self.check_host(task, trace));
             let is_unknown = comparison.unknown.is_some() || self.tree.is_none();

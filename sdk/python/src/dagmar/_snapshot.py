@@ -1,4 +1,4 @@
-"""Imports project modules as they were when the run was submitted (decision 0063).
+"""Imports project modules as they were when the run was submitted (decision 0062).
 
 A step that runs in place asks its worker about each module that has changed since. So that the
 worker can tell an edit from generated code, the step also reports which modules it writes, and

@@ -28,6 +28,9 @@ use crate::{run_as, untrusted_files};
 const FILE_BYTES_MAX: u64 = 10_000_000;
 const STEP_BYTES_MAX: u64 = 100_000_000;
 
+/// The hash of a larger file reveals nothing about a secret in it.
+const GUESSABLE_BYTES_MAX: u64 = 4_096;
+
 /// A file to store.
 pub struct TracedFile<'a> {
     pub path: &'a Path,
@@ -65,10 +68,11 @@ impl<'a> SecretFiles<'a> {
         SecretFiles { trial, masks, sources }
     }
 
-    /// Salts the state of a secret file. A larger input than any that is stored is not searched.
+    /// Salts the state of a secret file. An input is searched if it may be stored, or guessed.
     pub fn protect(&self, path: &TracedPath, state: &mut FileState, is_written: bool) {
+        let limit = if path.is_in_project() { FILE_BYTES_MAX } else { GUESSABLE_BYTES_MAX };
         if let FileState::File { hash, size, .. } = *state
-            && self.contains(path, is_written || size <= FILE_BYTES_MAX)
+            && self.contains(path, is_written || size <= limit)
         {
             *state = FileState::Credential(self.trial.salt.hash(&hash.0));
         }
