@@ -1,7 +1,7 @@
 //! A test of whether this machine lets steps be traced.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_storage::files;
@@ -20,7 +20,7 @@ pub fn check() -> Result<(), Error> {
     let (project, report) = (root.join("project"), root.join("report"));
     let created = fs::create_dir(&project).and_then(|()| fs::write(project.join(INPUT), "x"));
     created.map_err(|error| failed("write to", error))?;
-    let output = Command::new(current_exe())
+    let output = crate::run_as::command(current_exe())
         .arg(dagmar_tracer::ARGUMENT)
         .arg(&report)
         .args(["/bin/sh", "-c", &format!(": < {INPUT}")])

@@ -69,7 +69,7 @@ impl Baseline {
             self.head.as_ref().filter(|(head, commit)| head.commit().as_ref() != Some(commit));
         let changed = self.entries.iter().filter(|entry| self.has_changed(entry));
         let changed = changed.map(|entry| entry.path.to_path_buf());
-        list_paths(&Vec::from_iter(moved.map(|_| PathBuf::from("HEAD")).into_iter().chain(changed)))
+        list_paths(Vec::from_iter(moved.map(|_| PathBuf::from("HEAD")).into_iter().chain(changed)))
     }
 
     fn has_changed(&self, entry: &Entry) -> bool {

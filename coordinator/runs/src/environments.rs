@@ -1,6 +1,6 @@
 //! The recorded environments of steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, PythonEnvironment, PythonPin, Task};
@@ -60,8 +60,8 @@ fn recorded_pins(
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
-        if !by_blob.contains_key(&blob) {
-            by_blob.insert(blob, read_pin(blobs, blob)?);
+        if let btree_map::Entry::Vacant(new) = by_blob.entry(blob) {
+            new.insert(read_pin(blobs, blob)?);
         }
         // The step may have failed to build its environment.
         if by_blob[&blob].is_none() {

@@ -144,9 +144,9 @@ class Runner:
 
     def run_phase(self, case: Case, phase: Phase, project: Path, row: Row) -> Row:
         workload = WORKLOADS[case.workload]
-        if phase.constant != ORIGINAL_CONSTANT and case.variant != "env":
+        if phase.constant != ORIGINAL_CONSTANT:
             edit_source(project, phase.constant)
-        command = ["python", "main.py", case.name, str(row.size), str(phase.constant)]
+        command = ["python", "main.py", case.name, str(row.size)]
 
         start = self.now()
         events = self.execute(command, project)

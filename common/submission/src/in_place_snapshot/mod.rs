@@ -144,7 +144,7 @@ fn list(
     if let Some(names) = list_paths(&unreadable) {
         gaps.add_unexpected(format!("{names} (unreadable)"));
     }
-    if let Some(names) = list_paths(&remove_unhashable(&mut files, limits)) {
+    if let Some(names) = list_paths(remove_unhashable(&mut files, limits)) {
         let size = format_bytes(limits.hashed_bytes);
         gaps.add_unexpected(format!(
             "{names} (large files exceed {size}, the limit of {HASHED_SIZE_VARIABLE})"

@@ -1,6 +1,6 @@
 //! The files that steps find when a run starts again: a snapshot, and the inputs that it lacks.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet, btree_map};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -95,8 +95,8 @@ impl<'a> ProjectFiles<'a> {
                 let is_checkpoint = step.matcher(&task.keep);
                 let stored = self.load_tree(trace.input_files)?;
                 let root = recording.snapshot_of(step);
-                if !snapshots.contains_key(&root) {
-                    snapshots.insert(root, self.load_tree(root)?);
+                if let btree_map::Entry::Vacant(new) = snapshots.entry(root) {
+                    new.insert(self.load_tree(root)?);
                 }
                 for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
                     if !is_plain_path(&path) || written.contains(&*path) || is_checkpoint(&path) {

@@ -470,14 +470,17 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
     versions
 }
 
-/// The length and the checksum of what the last attempts of these steps have printed, for stdout
-/// and for stderr. Neither depends on how the text was cut into fragments.
+/// The length and the checksum of stdout and of stderr. Neither depends on how the text was cut into
+/// fragments.
+type LogChecksums = [(usize, u32); 2];
+
+/// The checksums of what the last attempts of these steps have printed.
 fn log_checksums(
     runs: &dyn RunAccess,
     run: &Recording,
     steps: &BTreeSet<Arc<str>>,
-) -> Result<HashMap<Arc<str>, [(usize, u32); 2]>, Error> {
-    let mut checksums = HashMap::<_, [(usize, u32); 2]>::new();
+) -> Result<HashMap<Arc<str>, LogChecksums>, Error> {
+    let mut checksums = HashMap::<_, LogChecksums>::new();
     for fragment in runs.logs(&run.record().run_id, LogQuery::default())? {
         let LogFragment { path, attempt, stream, bytes, .. } = fragment?;
         let is_last = run.run.steps.get(&path).is_some_and(|node| node.last_attempt() == attempt);

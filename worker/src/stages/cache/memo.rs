@@ -54,20 +54,25 @@ pub struct RunMemo {
 #[derive(Default)]
 pub struct StepMemo {
     pub fixed_key: Mutex<Option<Fresh<Arc<FixedKey>>>>,
-    /// With the key of their entry.
-    pub selectors: Mutex<Option<Fresh<(Digest, Arc<[Selector]>)>>>,
+    pub selectors: Mutex<Option<Fresh<Selectors>>>,
     /// The last value of each name, with its hash.
     pub values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
     /// The hashes of values whose data this worker may read.
     pub allowed_values: Mutex<HashSet<Digest>>,
-    /// Sets of shared inputs by their blob, with how they compare to the files.
-    pub verdicts: Mutex<HashMap<Digest, Fresh<(Arc<SharedInputs>, Comparison)>>>,
+    /// By the blob of the inputs.
+    pub verdicts: Mutex<HashMap<Digest, Fresh<Verdict>>>,
     /// The shared inputs of the last trace.
     pub shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
     /// The size of the files that were stored without being needed for a hit.
     pub input_bytes: AtomicU64,
     pub written_bytes: AtomicU64,
 }
+
+/// The selectors of a command, with the key of their entry.
+type Selectors = (Digest, Arc<[Selector]>);
+
+/// Shared inputs, with how they compare to the files.
+type Verdict = (Arc<SharedInputs>, Comparison);
 
 /// A value that depends on the state of the host.
 pub struct Fresh<T> {

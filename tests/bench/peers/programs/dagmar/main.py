@@ -109,22 +109,12 @@ def files_map_shared(n):
     return run([write_step(), map_step(work.read_file), total_step()], {"n": n})["sum"]
 
 
-def run_cached_chain(n, last_function, **options):
-    steps = [PythonTask(f"s{i}", work.stamp, returns=["stamps"], cache=True) for i in range(n - 1)]
-    last = PythonTask("last", last_function, returns=["stamps", "constant"], cache=True, **options)
-    result = run([*steps, last], {"stamps": []})
-    return harness.edit_result(result["stamps"], result["constant"])
-
-
 @case("edit")
 def edit(n):
-    return run_cached_chain(n, "last:last")
-
-
-@case("edit/env")
-def edit_env(n):
-    """Changes an option of the last step instead of a Python file."""
-    return run_cached_chain(n, "variants:last", env={"CONSTANT": sys.argv[3]})
+    steps = [PythonTask(f"s{i}", work.stamp, returns=["stamps"], cache=True) for i in range(n - 1)]
+    last = PythonTask("last", "last:last", returns=["stamps", "constant"], cache=True)
+    result = run([*steps, last], {"stamps": []})
+    return harness.edit_result(result["stamps"], result["constant"])
 
 
 @case("runs")

@@ -1,7 +1,5 @@
 """Steps that only this engine uses."""
 
-import os
-
 import work
 
 
@@ -14,7 +12,3 @@ def read_path(path):
     content = path.read_bytes()
     assert len(content) == work.FILE_BYTES
     return int(content[:10])
-
-
-def last(stamps):
-    return work.stamp(stamps), int(os.environ["CONSTANT"])
