@@ -6,8 +6,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use dagmar_storage::regular_file::{self, FLAGS, checked};
-use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat2};
-use rustix::io::Errno;
+use rustix::fs::{Mode, OFlags};
 
 use crate::run_as;
 
@@ -33,20 +32,10 @@ pub fn is_inside(file: &File, directory: &Path) -> bool {
 }
 
 fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
-    let (flags, mode) = (FLAGS | access, Mode::empty());
-    let plain = || rustix::fs::open(path, flags, mode);
+    let flags = FLAGS | access;
     let opened = run_as::impersonate(|| match run_as::current() {
-        None => plain(),
-        // `/proc/self/fd` and `/proc/self/cwd` lead past closed directories to the daemon's files.
-        Some(_) => match openat2(CWD, path, flags, mode, ResolveFlags::NO_MAGICLINKS) {
-            // Linux before 5.6, or a seccomp filter of that time.
-            Err(Errno::NOSYS | Errno::PERM) => plain(),
-            opened => opened,
-        },
+        None => Ok(rustix::fs::open(path, flags, Mode::empty())?),
+        Some(_) => regular_file::open_outside_proc(path, flags),
     })?;
-    // A thread may read the memory map of its own process, whatever its user.
-    if run_as::current().is_some() && fstatfs(&opened)?.f_type == PROC_SUPER_MAGIC {
-        return Err(Errno::ACCESS.into());
-    }
     checked(opened.into())
 }

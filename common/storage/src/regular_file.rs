@@ -2,9 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat2};
+use rustix::io::Errno;
 
 /// Flags with which opening a named pipe or a terminal returns at once and has no effect.
 pub const FLAGS: OFlags = OFlags::CLOEXEC.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
@@ -12,6 +14,20 @@ pub const FLAGS: OFlags = OFlags::CLOEXEC.union(OFlags::NONBLOCK).union(OFlags::
 /// Opens a regular file for reading.
 pub fn open(path: &Path) -> io::Result<File> {
     checked(rustix::fs::open(path, FLAGS, Mode::empty())?.into())
+}
+
+/// Opens a path that neither leads through /proc nor ends there. Whatever its user, a thread can
+/// read about its own process there, and follow its descriptors past closed directories.
+pub fn open_outside_proc(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    let opened = match openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS) {
+        // Linux before 5.6, or a seccomp filter of that time.
+        Err(Errno::NOSYS | Errno::PERM) => rustix::fs::open(path, flags, Mode::empty()),
+        opened => opened,
+    }?;
+    if fstatfs(&opened)?.f_type == PROC_SUPER_MAGIC {
+        return Err(Errno::ACCESS.into());
+    }
+    Ok(opened)
 }
 
 /// Rejects anything but a regular file: a pipe would block its reader, and a device may not end.

@@ -17,7 +17,8 @@ use dagmar_storage::regular_file;
 use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
 
 const VERSION: u16 = 1;
-const REPORT_BYTES_MAX: u64 = 1 << 30;
+/// About a million paths. A step can forge its report, which the worker holds in memory.
+const REPORT_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Default, Encode, Decode)]
 pub struct Report {

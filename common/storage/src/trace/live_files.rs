@@ -1,19 +1,22 @@
-//! The files on this machine, as a [`FileView`].
+//! The files on this machine, as a [`FileView`]. The paths come from traces, which are untrusted.
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use dagmar_common::ids::Digest;
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, statat};
 
 use super::{EntryName, FileState, FileView, TracedPath};
+use crate::hash;
 use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
-use crate::{hash, regular_file};
+use crate::regular_file::{FLAGS, checked, open_outside_proc};
 
 /// A smaller file is hashed faster than its record is loaded by a later process.
 const PERSISTED_BYTES_MIN: u64 = 16 << 10;
@@ -38,6 +41,11 @@ pub struct LiveFiles<'a> {
 }
 
 impl FileHashes {
+    /// The directory in which the users of a blob store remember hashes.
+    pub fn directory_next_to(store: &Path) -> PathBuf {
+        store.with_file_name("file-hashes")
+    }
+
     /// Remembers hashes in `directory`. Call it with the rights of that directory's owner.
     pub fn persisted_in(directory: &Path) -> FileHashes {
         FileHashes { memo: HashMemo::new(directory, Path::new("/")), ..FileHashes::default() }
@@ -88,7 +96,8 @@ impl FileHashes {
         if let Some(known) = recent.or_else(persisted) {
             return Ok(known);
         }
-        let (started_at, file) = (SystemTime::now(), regular_file::open(path)?);
+        let (started_at, file) =
+            (SystemTime::now(), checked(open_outside_proc(path, FLAGS)?.into())?);
         let digest = hash(file.try_clone()?)?;
         if FileStamp::of(&file.metadata()?) != stamp {
             return Err(io::Error::other("the file changed while it was read"));
@@ -150,11 +159,19 @@ impl FileView for LiveFiles<'_> {
 
 /// The sorted entries of a directory.
 pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
-    let name = |entry: io::Result<fs::DirEntry>| {
-        let entry = entry?;
-        Ok(EntryName::new(&entry.file_name(), entry.file_type().is_ok_and(|it| it.is_dir())))
-    };
-    let mut names = fs::read_dir(path)?.map(name).collect::<io::Result<Vec<_>>>()?;
+    let mut directory = Dir::new(open_outside_proc(path, FLAGS | OFlags::DIRECTORY)?)?;
+    let mut names = Vec::new();
+    while let Some(entry) = directory.read().transpose()? {
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        let kind = match entry.file_type() {
+            FileType::Unknown => statat(directory.fd()?, name, AtFlags::SYMLINK_NOFOLLOW)
+                .map_or(FileType::Unknown, |found| FileType::from_raw_mode(found.st_mode)),
+            kind => kind,
+        };
+        if name != "." && name != ".." {
+            names.push(EntryName::new(name, kind == FileType::Directory));
+        }
+    }
     names.sort_unstable();
     Ok(names)
 }

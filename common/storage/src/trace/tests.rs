@@ -123,3 +123,18 @@ fn a_restoration_loses_no_content() {
         assert_eq!(conflict, Conflict::WouldLose(TracedPath::new(path)));
     }
 }
+
+#[test]
+fn a_view_reads_nothing_through_proc() {
+    let (project, hashes) = (project(&[("closed/key", "1")]), FileHashes::default());
+    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let open = fs::File::open(project.path().join("closed")).unwrap();
+    let descriptor = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
+    std::os::unix::fs::symlink(descriptor, project.path().join("link")).unwrap();
+
+    let hash = |path: &str| view.state(&TracedPath::new(path)).and_then(|state| state.hash());
+    assert_eq!(hash("closed/key"), Some(Digest::of(b"1")));
+    assert_eq!([hash("link/key"), hash("/proc/self/maps")], [None, None]);
+    let count = |path: &str| view.list(&TracedPath::new(path)).map(|names| names.len());
+    assert_eq!([count("closed"), count("link"), count("/proc/self/fd")], [Some(1), None, None]);
+}

@@ -39,8 +39,6 @@ use crate::logs::segments::LogStore;
 
 /// The room that the outcome of a traced step keeps for its trace and its cache status.
 pub(super) const OUTCOME_RESERVE_BYTES: usize = 1 << 10;
-/// Beside the blob store.
-const FILE_HASHES_DIR: &str = "file-hashes";
 
 /// What the cache needs to know about the executor.
 #[derive(Clone, Default)]
@@ -82,7 +80,7 @@ impl Workspaces {
 
     /// Call it with the worker's own rights, and the result with those of the task user.
     fn file_hashes(&self) -> &FileHashes {
-        let directory = || self.blobs.with_file_name(FILE_HASHES_DIR);
+        let directory = || FileHashes::directory_next_to(&self.blobs);
         self.cache.hashes.get_or_init(|| FileHashes::loaded_from(&directory()))
     }
 
