@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_api::Notices;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::step_path::format_step_path;
@@ -14,6 +15,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::written_files::{FileWrite, WriteOrigin, WrittenFiles};
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::BlobStore;
+use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::trace::{
     Conflict, FileHashes, FileState, FileView, LiveFiles, Restoration, TracedPath, Write,
 };
@@ -35,6 +37,8 @@ pub(crate) struct KeptFiles {
     traced: Restoration,
     /// By the working directory of their steps.
     artifacts: BTreeMap<PathBuf, Vec<Entry>>,
+    /// Files that are overwritten, and whose content the catalog lacks.
+    unsaved: Vec<TracedPath>,
 }
 
 impl KeptFiles {
@@ -64,6 +68,7 @@ impl KeptFiles {
             outputs: written.all().filter_map(|write| write.state.hash()).collect(),
             unsearched: None,
             writers: HashMap::new(),
+            unsaved: Vec::new(),
         };
         for (path, write) in writes {
             let is_restored = match write.origin {
@@ -96,6 +101,7 @@ impl KeptFiles {
                 WriteOrigin::Update => {}
             }
         }
+        kept.unsaved = overwriting.unsaved;
         let restoration =
             Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
         kept.traced = restoration.map_err(|conflict| match &conflict {
@@ -121,13 +127,34 @@ impl KeptFiles {
         paths.into_iter().map(|(base, path)| (base, path.to_string_lossy().into_owned())).collect()
     }
 
-    pub fn restore(self, project: &Project) -> Result<(), Error> {
+    pub fn restore(self, project: &Project, notices: &Notices) -> Result<(), Error> {
         let store = BlobStore::open(&project.catalog())?;
+        self.save_overwritten(project.root(), &store, notices)?;
         self.traced.apply(&store, project.root())?;
         let unpacker = Unpacker::new(&store, Existing::ReplaceFiles);
         let mut artifacts = self.artifacts.into_iter();
         artifacts
             .try_for_each(|(directory, entries)| unpacker.unpack(&Tree::new(entries)?, &directory))
+    }
+
+    fn save_overwritten(
+        &self,
+        root: &Path,
+        store: &BlobStore,
+        notices: &Notices,
+    ) -> Result<(), Error> {
+        if self.unsaved.is_empty() {
+            return Ok(());
+        }
+        let mut writer = store.writer()?;
+        let blobs = self.unsaved.iter().map(|path| writer.add_file(&root.join(path.as_path())));
+        let blobs = blobs.collect::<Result<Vec<_>, Error>>()?;
+        writer.commit_durably()?;
+        for (path, (blob, _)) in self.unsaved.iter().zip(blobs) {
+            let copy = TracedPath::within(root, &store.path(blob));
+            notices.info(format!("restoring {path}; the replaced version is in {copy}"));
+        }
+        Ok(())
     }
 }
 
@@ -143,6 +170,7 @@ struct Overwriting<'a> {
     /// The other runs, oldest first.
     unsearched: Option<Vec<RunId>>,
     writers: HashMap<WallTime, Writer>,
+    unsaved: Vec<TracedPath>,
 }
 
 /// The steps of the run that were running when a file was last modified.
@@ -173,8 +201,22 @@ impl Overwriting<'_> {
             // A later step has changed the file without storing it.
             Writer::Kept => Ok(false),
             _ if !write.is_restorable() => Err(overwritten_error(path, &write.step, run)),
-            Writer::Discarded => Ok(true),
-            Writer::None => Err(edited_error(&path.to_string(), run)),
+            Writer::Discarded if self.plan_to_save(path, current) => Ok(true),
+            Writer::Discarded | Writer::None => Err(edited_error(&path.to_string(), run)),
+        }
+    }
+
+    /// The user may have edited a file while a step ran, so its time proves nothing. Returns false
+    /// if its content cannot be stored.
+    fn plan_to_save(&mut self, path: &TracedPath, current: &FileState) -> bool {
+        match current {
+            FileState::Link(_) => true,
+            FileState::File { hash, .. } if self.contents.holds(*hash) => true,
+            FileState::File { .. } if !is_credential(self.project.root(), path.as_path()) => {
+                self.unsaved.push(path.clone());
+                true
+            }
+            _ => false,
         }
     }
 

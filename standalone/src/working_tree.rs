@@ -45,7 +45,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn file_hashes(&self) -> FileHashes {
-        FileHashes::persisted_in(&self.project.state_dir().join("file-hashes"))
+        FileHashes::persisted_in(&FileHashes::directory_next_to(&self.project.catalog()))
     }
 
     fn salt(&self) -> Option<Salt> {
@@ -96,7 +96,9 @@ impl WorkingTree for StandaloneBackend {
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        files.restore(&self.project)?;
+        // The files may have changed during the wait.
+        let files = self.kept_files(archive, submission, plan, written)?;
+        files.restore(&self.project, &self.notices)?;
         if submission.context.in_place_snapshot.is_none() {
             return Ok(());
         }

@@ -248,3 +248,22 @@ steps:
     dagmar(&project, "retry r --step make", 0);
     assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n");
 }
+
+#[test]
+fn a_file_that_changed_during_a_failed_step_is_stored_before_it_is_restored() {
+    let project = TestProject::with(
+        "
+steps:
+  make: {command: 'echo made > out', catalog: {put: [out]}}
+  last: {needs: [make], command: 'cat out; test -e ok || { sleep 0.1; echo edited > out; false; }'}
+",
+    );
+    // Otherwise the snapshot of the retry would hold the file.
+    project.write(".gitignore", "out\n");
+    dagmar(&project, "run --run-id r", 1);
+    project.write("ok", "");
+    let retried = dagmar(&project, "retry r", 0).err;
+    assert_eq!(project.read("out"), "made\n");
+    let copy = retried.lines().find_map(|line| line.split_once("the replaced version is in "));
+    assert_eq!(project.read(copy.expect("the copy is named").1), "edited\n");
+}
