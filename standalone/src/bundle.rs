@@ -20,13 +20,15 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::steps::for_each_step;
 use dagmar_runs::{blobs, code_snapshots, index};
-use dagmar_storage::credential_files::has_credential_name;
+use dagmar_storage::credential_files::{
+    SEARCHED_BYTES_MAX, has_credential_name, is_credential_text,
+};
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{ContentReader, changed_while_stored};
 use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, hash};
-use dagmar_submission::code_snapshot::Exclusions;
+use dagmar_submission::code_snapshot::{Exclusions, list_paths};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
@@ -137,6 +139,12 @@ fn write(
         if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
             directory.notices.warn(warning);
         }
+        if let Some(names) = list_paths(&files_with_keys(store, &generations)) {
+            directory.notices.warn(format!(
+                "the export contains private keys or tokens that git tracks: {names}\n  \
+                 --no-files    leaves out all files"
+            ));
+        }
     }
     tar.into_inner().map_err(to_error)?.flush().map_err(to_error)?;
     file.commit(Durability::Content).map(drop).map_err(to_error)
@@ -203,6 +211,25 @@ fn append_inputs(
             if copied == file.hash { Ok(()) } else { Err(changed_while_stored(&file.path)) }
         },
     )
+}
+
+/// The files in copies of the project that are credentials only by their content. They cannot be
+/// left out: where the bundle is imported, they would look like lost files.
+fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<PathBuf> {
+    let roots = generations.iter().filter_map(|it| it.manifest.record.context.code_snapshot);
+    let (mut reader, mut paths) = (ContentReader::new(store), BTreeSet::new());
+    for root in BTreeSet::from_iter(roots) {
+        for (path, content) in code_snapshot::load(store, root).unwrap_or_default().files() {
+            if content.size <= SEARCHED_BYTES_MAX
+                && let Ok(bytes) = reader.read(content)
+                && str::from_utf8(&bytes).is_ok_and(is_credential_text)
+                && !has_credential_name(path)
+            {
+                paths.insert(path.to_owned());
+            }
+        }
+    }
+    paths
 }
 
 fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<String> {

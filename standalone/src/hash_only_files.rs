@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::credential_files::{is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, Trace};
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{BlobStore, hash, regular_file};
-use dagmar_submission::STATE_DIR;
 use dagmar_submission::code_snapshot::list_paths;
 
 /// Where the operating system keeps its programs and libraries. Nobody misses them in a bundle.
@@ -181,12 +180,9 @@ impl<'a> HashOnlyFiles<'a> {
             || path.ancestors().skip(1).filter(|dir| dir.parent().is_some()).any(is_environment)
     }
 
-    /// The trace of an imported run may claim anything about a file. The state directory has the
-    /// salt, and the configuration of a repository may have a token.
+    /// The trace of an imported run may claim anything about a file.
     fn is_private(&self, path: &Path) -> bool {
-        let is_state = |name: &str| name == ".git" || name.starts_with(STATE_DIR);
-        path.parent().into_iter().flatten().filter_map(|name| name.to_str()).any(is_state)
-            || is_credential(self.root, path)
+        is_private_state(path) || is_credential(self.root, path)
     }
 
     /// Returns the content with its size: from the store if the run was imported with it.

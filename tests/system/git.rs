@@ -181,3 +181,13 @@ fn a_tracked_credential_file_is_neither_recorded_in_place_nor_exported() {
     assert_not_stored(&other.path(".dagmar"), &["canary"]);
     assert_success(other.dagmar(&["retry", "r", "--step", "a"]));
 }
+
+#[test]
+fn an_export_warns_of_a_tracked_key_with_an_ordinary_name() {
+    let project = repository("steps: {a: {command: echo}}");
+    project.write("deploy", "-----BEGIN PRIVATE KEY-----\ncanary\n");
+    commit(&project);
+    assert_success(project.dagmar(&["run", "--isolated", "--run-id", "r"]));
+    let exported = project.dagmar(&["export", "r"]);
+    assert!(exported.err.contains("tokens that git tracks: deploy\n"), "{exported:?}");
+}

@@ -23,7 +23,7 @@ const CREDENTIALS: [&str; 11] = [
 /// Exceptions to [`CREDENTIALS`]: templates and public keys.
 const PUBLIC: [&str; 2] = ["*.{example,sample,template,dist,pub}", "{example,sample}.env"];
 /// Larger files are not searched for a key or a token.
-const SEARCHED_BYTES_MAX: u64 = 32 << 10;
+pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 
 /// Whether the path `relative`, inside the project at `root`, is a credential file by its name, by
 /// its directory or by its content.
@@ -37,6 +37,14 @@ pub fn has_credential_name(path: &Path) -> bool {
         LazyLock::new(|| [&CREDENTIALS[..], &PUBLIC].map(glob_set));
     let [credentials, public] = &*SETS;
     path.ancestors().any(|path| credentials.is_match(path)) && !public.is_match(path)
+}
+
+/// Whether a path belongs to a state directory, which has the salt and the data of other runs, or to
+/// a git repository, whose configuration may have a token.
+pub fn is_private_state(path: &Path) -> bool {
+    let mut directories = path.parent().into_iter().flatten();
+    path.iter().any(|name| name == ".git")
+        || directories.any(|name| name.as_encoded_bytes().starts_with(b".dagmar"))
 }
 
 fn glob_set(patterns: &[&str]) -> GlobSet {

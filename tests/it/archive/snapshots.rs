@@ -27,9 +27,9 @@ fn attempts(project: &TestProject, step: &str) -> Vec<Json> {
     log["steps"][step]["attempts"].as_array().expect("it is a list").clone()
 }
 
-fn bundle_has(project: &TestProject, text: &str) -> bool {
-    let bundle = project.read_bytes("", "r.tar");
-    bundle.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+fn bundle_has(project: &TestProject, content: impl AsRef<[u8]>) -> bool {
+    let (bundle, content) = (project.read_bytes("", "r.tar"), content.as_ref());
+    bundle.windows(content.len()).any(|bytes| bytes == content)
 }
 
 #[test]
@@ -133,5 +133,40 @@ fn the_snapshot_of_a_local_attempt_is_sent_to_the_cluster() {
     for (step, expected) in [("r/a:1", "# local"), ("r/a:2", "# sent")] {
         let shell = in_shell(&other, step, "cat a.sh");
         assert!(shell.out.contains(expected), "{shell:?}");
+    }
+}
+
+#[test]
+fn a_bundle_lacks_the_salt_even_if_a_step_has_read_it() {
+    let project = TestProject::with(
+        "steps: {a: {trace: true, command: 'grep -rq absent .dagmar/results; :'}}",
+    );
+    for run in ["first", "r"] {
+        assert_success(project.dagmar(&["run", "--run-id", run]));
+    }
+    assert_exit(project.dagmar(&["export", "r"]), 0, &["may contain credentials"]);
+    let salt = fs::read(project.path(".dagmar/results/salt")).expect("a step was traced");
+    assert!(!bundle_has(&project, salt));
+}
+
+#[test]
+fn a_bundle_lacks_the_plain_hash_of_a_credential_file_that_a_step_creates() {
+    let project = TestProject::with(
+        "steps: {a: {trace: true, command: 'for f in .env note; do test -e $f || echo $f > $f; done'}}",
+    );
+    assert_success(project.dagmar(&["run", "--run-id", "r"]));
+    assert_success(project.dagmar(&["export", "r"]));
+    assert!(bundle_has(&project, Digest::of(b"note\n").0));
+    assert!(!bundle_has(&project, Digest::of(b".env\n").0));
+}
+
+#[test]
+fn a_trace_lacks_a_secret_that_the_step_took_for_a_path() {
+    for command in ["test ! -e $TOKEN", "ln -s $TOKEN link"] {
+        let project = TestProject::with(&format!(
+            "steps: {{a: {{trace: true, secrets: [TOKEN], command: '{command}'}}}}"
+        ));
+        assert_success(run_with(&project, "TOKEN", "canary"));
+        assert_not_stored(&project.path(".dagmar"), &["canary"]);
     }
 }

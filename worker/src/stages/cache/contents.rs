@@ -12,7 +12,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::SecretSource;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::OutputValue;
-use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::credential_files::{is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
 use dagmar_storage::tree::{self, Tree};
 use dagmar_supervisor::masks::Masks;
@@ -160,7 +160,7 @@ impl Trial<'_> {
             if recorded.is_some_and(|it| it.hash == hash && it.is_available())
                 || lock(&self.run.written).contains(path)
                 || installations.contains(path)
-                || path.as_path().starts_with(".git")
+                || is_private_state(path.as_path())
                 || matches!(observed, Observation::Module(_)) && secret_files.contains(path, true)
             {
                 continue;

@@ -254,14 +254,7 @@ impl Recorder<'_> {
     fn protect_secrets(&self, trace: &mut Trace, files: &SecretFiles<'_>, checked: &SharedInputs) {
         if let Some(masks) = self.masks {
             self.reread_notebook(&mut trace.writes);
-            let has_secret = |path: &TracedPath| {
-                let bytes = path.as_path().as_os_str().as_encoded_bytes();
-                masks.mask_bytes(bytes) != bytes
-            };
-            if trace.writes.iter().any(|write| has_secret(&write.path)) {
-                (trace.inputs, trace.writes) = Default::default();
-                trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
-            }
+            self.remove_secret_names(trace, masks);
         }
         for Write { path, state, .. } in &mut trace.writes {
             files.protect(path, state, true);
@@ -271,7 +264,40 @@ impl Recorder<'_> {
                 files.protect(&input.path, state, false);
             }
         }
+        for Input { path, observed } in &mut trace.inputs {
+            if matches!(observed, Observation::AbsentOrOwn(_))
+                && let Ok(index) = trace.writes.binary_search_by(|write| write.path.cmp(path))
+                && matches!(trace.writes[index].state, FileState::Credential(_))
+            {
+                *observed = Observation::State(FileState::Absent);
+            }
+        }
         trace.inputs.sort_unstable();
+    }
+
+    /// Removes the names that the step has made from a secret. Those of existing files stay: a
+    /// secret such as a user name occurs in many.
+    fn remove_secret_names(&self, trace: &mut Trace, masks: &Masks) {
+        let has_secret = |bytes: &[u8]| masks.mask_bytes(bytes) != bytes;
+        let is_secret = |path: &Path| has_secret(path.as_os_str().as_encoded_bytes());
+        let reveals = |Write { path, state, .. }: &Write| {
+            is_secret(path.as_path()) || matches!(state, FileState::Link(to) if has_secret(to))
+        };
+        if trace.writes.iter().any(reveals) {
+            (trace.inputs, trace.writes) = Default::default();
+            trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
+        }
+        // Many programs test whether a key is given as text or as the name of a file.
+        let exists = |path: &&Path| {
+            run_as::impersonate(|| self.trial.project.join(path).symlink_metadata().is_ok())
+        };
+        let is_invented =
+            |path: &Path| is_secret(path) && !path.ancestors().find(exists).is_some_and(is_secret);
+        let count = trace.inputs.len();
+        trace.inputs.retain(|input| !is_invented(input.path.as_path()));
+        if trace.inputs.len() < count {
+            trace.doubts = not_traced("it looked for a file whose name has a secret").doubts;
+        }
     }
 
     /// Publishing has masked the secrets in an executed notebook.
