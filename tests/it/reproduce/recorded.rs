@@ -201,3 +201,26 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     assert_eq!(project.live_runs(), Vec::<String>::new());
     assert!(dagmar(&project, "retry s --step a", 2).err.contains("s is a reproduction of r"));
 }
+
+#[test]
+fn a_recorded_result_is_not_written_through_a_link_that_leaves_the_project() {
+    let outside = TestProject::new();
+    let project = TestProject::with(
+        "
+steps:
+  look: {trace: true, command: test -d data}
+  send:
+    needs: [look]
+    idempotent: false
+    working_dir: data
+    command: echo recorded > receipt
+    catalog: {put: [receipt]}
+",
+    );
+    std::os::unix::fs::symlink(outside.path(""), project.path("data")).expect("the link is new");
+    dagmar(&project, "run --run-id r", 0);
+    outside.write("receipt", "edited");
+    let reproduced = project.dagmar(&["reproduce", "r", "-v"]);
+    assert!(reproduced.out.contains("`idempotent: false`"), "{reproduced:?}");
+    assert_eq!(outside.read("receipt"), "edited");
+}

@@ -205,9 +205,13 @@ impl Workspaces {
         let directory = task_directory(&start.task, &self.root);
         let lost = lost.iter().filter(|entry| !directory.join(&entry.path).exists());
         unrestored.extend(lost.map(|entry| display_path(&entry.path)));
-        // A `working_dir` can leave the directory, and then has files of the user.
+        // A `working_dir` can leave the directory, also by a link, and then has files of the user.
         let inside = start.task.environment.working_dir.as_deref().unwrap_or_default();
-        if !tree::stays_inside(Path::new(""), Path::new(inside)) {
+        let nearest = directory.ancestors().find_map(|it| it.canonicalize().ok());
+        let resolved = nearest.zip(self.root.canonicalize().ok());
+        if !tree::stays_inside(Path::new(""), Path::new(inside))
+            || !resolved.is_some_and(|(nearest, root)| nearest.starts_with(root))
+        {
             unrestored.extend(stored.iter().map(|entry| display_path(&entry.path)));
         } else if !stored.is_empty() {
             Unpacker::new(self, Existing::ReplaceFiles).unpack(&Tree::new(stored)?, &directory)?;
