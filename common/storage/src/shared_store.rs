@@ -489,6 +489,25 @@ impl SharedStore {
         }
     }
 
+    /// Reads the files of a directory whose names are digests, several at a time.
+    pub async fn read_by_digest(
+        &self,
+        directory: &str,
+        mut visit: impl FnMut(Digest, Vec<u8>),
+    ) -> Result<(), Error> {
+        let names = self.list_after(directory, "").await?;
+        let keys = Vec::from_iter(names.iter().filter_map(|name| Digest::from_hex(name)));
+        let read = |key: Digest| {
+            let (shared, name) = (self.clone(), format!("{directory}/{key}"));
+            async move { Ok((key, shared.get_bytes_if_exists(&name).await?)) }
+        };
+        for_each_concurrent(MAX_CONCURRENCY, &keys, read, |(key, bytes)| {
+            bytes.into_iter().for_each(|bytes| visit(key, bytes));
+            Ok(())
+        })
+        .await
+    }
+
     /// A missing file is ignored.
     pub async fn remove_file(&self, name: &str) -> Result<(), Error> {
         self.delete(&self.file_key(name)).await

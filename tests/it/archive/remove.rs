@@ -259,6 +259,21 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
 }
 
 #[test]
+fn the_traced_files_of_a_failed_attempt_are_removed_with_their_run() {
+    let cluster = Cluster::with(
+        "
+steps:
+  a: {trace: true, retry: 2, command: 'echo attempt $DAGMAR_ATTEMPT > f; [ $DAGMAR_ATTEMPT = 2 ]'}
+",
+    );
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let is_stored = || contains_text(&cluster.project.path("c/blobs"), b"attempt 1");
+    assert!(is_stored());
+    assert_eq!(cluster.dagmar(&["rm", "r"]).code, Some(0));
+    assert!(!is_stored());
+}
+
+#[test]
 fn neither_a_later_use_nor_a_pack_leaves_files_behind() {
     let cluster = Cluster::with(
         "steps: {a: {command: 'seq -f PERSON%g $n | split -l 1 - x', catalog: {put: ['x*']}}}",

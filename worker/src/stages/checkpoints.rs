@@ -19,6 +19,7 @@ use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::step_path::format_step_path;
 use dagmar_storage::BlobStore;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -125,22 +126,30 @@ impl Workspaces {
         let artifacts =
             outcome.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
         let artifacts: Vec<_> = artifacts.filter(Artifact::is_stored).collect();
-        let Some(remote) = self.remote.as_ref().filter(|_| !artifacts.is_empty()) else {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        let trace = outcome.outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
+        let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
+        let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
+        if !artifacts.is_empty() {
+            let mut writer = OutputWriter::new(self.store()?);
+            let all =
+                tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
+            let _pinned = writer.commit()?;
+            let listing = Vec::from_iter(all.blobs.difference(&all.tree.content_blobs()).copied());
+            remote.send(self.store()?, &listing)?;
+            trees.extend(artifacts.iter().filter_map(|artifact| match artifact {
+                Artifact::Tree(artifact) => Some(artifact.tree.root),
+                Artifact::File(_) => None,
+            }));
+            trees.push(all.reference.root);
+        }
+        if trees.is_empty() {
             return Ok(());
-        };
-        let mut writer = OutputWriter::new(self.store()?);
-        let all = tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
-        let _pinned = writer.commit()?;
-        let listing = all.blobs.difference(&all.tree.content_blobs()).copied().collect::<Vec<_>>();
-        remote.send(self.store()?, &listing)?;
-        let trees = artifacts.iter().filter_map(|artifact| match artifact {
-            Artifact::Tree(artifact) => Some(artifact.tree.root),
-            Artifact::File(_) => None,
-        });
+        }
         let key = Digest::of(format!("{run} {}", outcome.fence).as_bytes());
         let trial = (run.as_str(), outcome.fence);
         // The coordinator remembers each tree of a run, also one that no attempt needs any more.
-        for root in trees.chain([all.reference.root]) {
+        for root in trees {
             remote.set_checkpoint(key, trial, Some(root))?;
         }
         remote.set_checkpoint(key, trial, None)

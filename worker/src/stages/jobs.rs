@@ -123,6 +123,9 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                 warn!("cannot save the checkpoint of lease {}: {error}", outcome.fence);
             }
             let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
+            if let Some(recording) = recording {
+                workspaces.record(recording, &mut outcome, &ended, &is_awaited);
+            }
             let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
             if let Some(run) = run.filter(|_| !has_succeeded)
                 && let Err(error) = workspaces.register_failed_files(run, &outcome)
@@ -131,9 +134,6 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                     "cannot register the files of lease {} for removal with {run}: {error}",
                     outcome.fence
                 );
-            }
-            if let Some(recording) = recording {
-                workspaces.record(recording, &mut outcome, &ended, &is_awaited);
             }
             drop(lock);
             let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();

@@ -24,10 +24,11 @@ impl ClusterBlobs {
             return self.result_cache().prune(has_trace);
         };
         self.runtime.block_on(async {
-            let (names, mut entries) = (store.list_after(RESULTS_DIR, "").await?, BTreeMap::new());
-            for key in names.iter().filter_map(|name| Digest::from_hex(name)) {
-                entries.insert(key, read_entry(store, key).await?);
-            }
+            let mut entries = BTreeMap::new();
+            let add = |key, bytes: Vec<u8>| {
+                entries.insert(key, CacheEntry::from_bytes(&bytes).unwrap_or_default());
+            };
+            store.read_by_digest(RESULTS_DIR, add).await?;
             let traces = entries.values().flat_map(|entry| &entry.results).map(|it| it.trace);
             let traces = Vec::from_iter(traces.collect::<HashSet<_>>());
             let stored: HashSet<_> = store.sizes(&traces).await?.iter().map(|it| it.0).collect();
