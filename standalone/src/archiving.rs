@@ -26,8 +26,7 @@ pub fn archive(
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
-    let code = context.code_identities.clone();
-    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments) };
+    let extras = ArchiveExtras { pipeline: &pipeline, logs: Some(&segments) };
     let may_use_cache = run_log.decode_graph()?.has_cached_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");

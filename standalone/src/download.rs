@@ -58,9 +58,8 @@ pub fn ended_run(
                 .unwrap_or_default(),
         };
         run_log.entries = with_local_locations(run_log.entries, output);
-        let (pipeline, code) =
-            (&record.context.pipeline_file, record.context.code_identities.clone());
-        let extras = ArchiveExtras { pipeline, code, logs: Some(&staging) };
+        let pipeline = &record.context.pipeline_file;
+        let extras = ArchiveExtras { pipeline, logs: Some(&staging) };
         let written = archive::write(&history, run_log, extras);
         let _ = fs::remove_dir_all(&staging);
         written?;

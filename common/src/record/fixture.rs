@@ -65,7 +65,6 @@ pub fn manifest() -> ArchiveManifest {
     ArchiveManifest {
         record: record(),
         pipeline: "hello".to_owned(),
-        code: vec![code()],
         segments: vec![SegmentInfo { digest, bytes: 77, entries: 5 }],
         logs: vec!["0".to_owned()],
         binary_version: "0.1.0".to_owned(),

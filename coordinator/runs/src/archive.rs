@@ -17,7 +17,7 @@ use dagmar_common::record::archive_format::{
     ArchiveDecodeError, ArchiveManifest, SegmentInfo, SegmentWriter, open_manifest, read_segment,
     seal_manifest, verify_segment,
 };
-use dagmar_common::record::{CodeIdentity, FrameFolder, RunLogEntry, RunSummary};
+use dagmar_common::record::{FrameFolder, RunLogEntry, RunSummary};
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::{files, prerelease};
 
@@ -35,7 +35,6 @@ pub const MANIFEST_FILE: &str = "manifest";
 pub struct ArchiveExtras<'a> {
     /// Name of the pipeline, or its file.
     pub pipeline: &'a str,
-    pub code: Vec<CodeIdentity>,
     /// Directory of the log segments, which are hard-linked into the archive; None if the run's
     /// output is kept elsewhere.
     pub logs: Option<&'a Path>,
@@ -77,7 +76,6 @@ pub fn write(
     let manifest = ArchiveManifest {
         record: run_log.record,
         pipeline: extras.pipeline.to_owned(),
-        code: extras.code,
         segments: names,
         logs,
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -205,8 +203,8 @@ impl Archive {
         let record = run_log.record;
         let dir =
             history.runs_dir().join(record.run_id.as_str()).join(record.generation.to_string());
-        let (pipeline, code, segments, logs, binary_version) = Default::default();
-        let manifest = ArchiveManifest { record, pipeline, code, segments, logs, binary_version };
+        let (pipeline, segments, logs, binary_version) = Default::default();
+        let manifest = ArchiveManifest { record, pipeline, segments, logs, binary_version };
         let draft = Some(Arc::new(Draft { graph: run_log.graph, entries }));
         Ok(Archive { dir, manifest, draft })
     }
@@ -258,18 +256,10 @@ impl Archive {
         RunSummary::of(&self.manifest.record, &self.manifest.pipeline)
     }
 
-    /// The commits of the run.
-    pub fn code_identities(&self) -> &[CodeIdentity] {
-        match &self.manifest.code[..] {
-            [] => &self.manifest.record.context.code_identities,
-            recorded => recorded,
-        }
-    }
-
     /// The run as sinks read it.
     pub fn for_sinks<'a>(&'a self, locate_blob: &'a BlobLocator) -> Result<EndedRun<'a>, Error> {
         let ArchiveManifest { record, pipeline, .. } = &self.manifest;
-        let code = self.code_identities();
+        let code = &record.context.code_identities[..];
         let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
         Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
     }

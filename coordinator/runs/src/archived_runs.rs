@@ -64,9 +64,7 @@ impl RunAccess for ArchivedRuns {
     fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
         // Verify first, so that a response does not fail halfway.
         self.archive.verify_segments()?;
-        let mut run_log = self.archive.run_log()?;
-        run_log.record.context.code_identities = self.archive.code_identities().to_vec();
-        Ok(run_log)
+        self.archive.run_log()
     }
 
     fn progress(&self, _run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {

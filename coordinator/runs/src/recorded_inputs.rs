@@ -148,7 +148,7 @@ pub(crate) fn complete_trace(
 pub(crate) fn snapshot(record: &RunRecord, step: Option<&NodeRecord>) -> Option<Digest> {
     let context = &record.context;
     let own = step.and_then(|step| step.code_snapshot(context, None));
-    own.or(context.code_snapshot).or(context.in_place_snapshot)
+    own.or(context.snapshot())
 }
 
 /// The commit at which a step ran.

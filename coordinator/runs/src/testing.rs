@@ -2,10 +2,9 @@
 
 use dagmar_api::RunLog;
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Digest, LogIndex, RunId};
+use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::{
-    CodeIdentity, FrameRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
-    RunStatus, RunSummary,
+    FrameRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunStatus, RunSummary,
 };
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
@@ -45,17 +44,6 @@ pub fn record() -> RunRecord {
 pub fn summary(run: &str, status: RunStatus) -> RunSummary {
     let record = RunRecord { run_id: RunId::new(run), status, ..record() };
     RunSummary::of(&record, "hello.yaml")
-}
-
-pub fn code() -> CodeIdentity {
-    CodeIdentity {
-        since: WallTime(7),
-        identifier: Digest::of(b"code").to_string(),
-        kind: "git".to_owned(),
-        dependable: true,
-        url: String::new(),
-        ..CodeIdentity::default()
-    }
 }
 
 pub fn node(path: &str, status: NodeStatus) -> NodeRecord {

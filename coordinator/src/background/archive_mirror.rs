@@ -339,7 +339,7 @@ mod tests {
     fn write_archive(history: &RunHistory, run: &str, status: RunStatus) -> RunSummary {
         let mut run_log = dagmar_fixtures::run_log_of(Vec::new());
         (run_log.record.run_id, run_log.record.status) = (RunId::new(run), status);
-        let extras = ArchiveExtras { pipeline: "hello.yaml", code: Vec::new(), logs: None };
+        let extras = ArchiveExtras { pipeline: "hello.yaml", logs: None };
         let manifest = archive::write(history, run_log, extras).unwrap();
         let summary = RunSummary::of(&manifest.record, "hello.yaml");
         index::append(history, &summary).unwrap();

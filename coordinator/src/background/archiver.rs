@@ -155,7 +155,7 @@ impl ArchiverThread {
         let pipeline = state.find_run(run).map(|view| summary(&view).pipeline);
         let pipeline = &pipeline.unwrap_or_default();
         // Step output is not archived: the last of it may still be in transit.
-        let extras = ArchiveExtras { pipeline, code: Vec::new(), logs: None };
+        let extras = ArchiveExtras { pipeline, logs: None };
         let run_log = folded_run_log(state, running_trials, run, Some(FrameFolder::default()))?;
         let manifest = archive::write(&self.history, run_log, extras)?;
         let summary = RunSummary::of(&manifest.record, pipeline);

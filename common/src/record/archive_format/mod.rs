@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use thiserror::Error;
 
-use super::{CodeIdentity, RunLogEntry, RunRecord};
+use super::{RunLogEntry, RunRecord};
 use crate::encoding::{self, EncodingError};
 use crate::envelope::{self, EnvelopeError, EnvelopeKind};
 use crate::ids::Digest;
@@ -15,7 +15,6 @@ pub struct ArchiveManifest {
     pub record: RunRecord,
     /// The pipeline's name, or that of its file.
     pub pipeline: String,
-    pub code: Vec<CodeIdentity>,
     /// The segments, in order.
     pub segments: Vec<SegmentInfo>,
     /// The workers' log segments to which the records refer.

@@ -14,8 +14,7 @@ fn history_with_logs(dir: &tempfile::TempDir) -> RunHistory {
 
 fn write_one(history: &RunHistory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
     let logs = history.runs_dir().with_file_name("logs-of-the-worker");
-    let extras =
-        ArchiveExtras { pipeline: "hello.yaml", code: vec![testing::code()], logs: Some(&logs) };
+    let extras = ArchiveExtras { pipeline: "hello.yaml", logs: Some(&logs) };
     write(history, testing::run_log_of(entries), extras).unwrap()
 }
 

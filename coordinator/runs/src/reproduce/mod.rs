@@ -142,7 +142,7 @@ fn restore_changed(
     };
     let patterns = recorded_inputs.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
     let (graph, context) = (submission.decode_graph()?, &mut submission.context);
-    let Some(current) = context.code_snapshot.or(context.in_place_snapshot) else {
+    let Some(current) = context.snapshot() else {
         return Err(Error::new(Code::BadProject, "the working tree has no snapshot")
             .with_detail("steps that try changes never run in the working tree itself")
             .with_help("add files that no step needs to .gitignore"));

@@ -44,7 +44,7 @@ impl<'a> ProjectFiles<'a> {
         recording: &Recording,
         context: &RunContext,
     ) -> Result<Self, Error> {
-        let root = context.code_snapshot.or(context.in_place_snapshot);
+        let root = context.snapshot();
         let mut files = ProjectFiles::new(blobs, recording.load_snapshot(blobs, root)?);
         // The snapshot of a retry has the files of the earlier generations.
         if root != recording.first_snapshot() {

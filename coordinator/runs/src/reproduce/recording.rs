@@ -74,8 +74,7 @@ impl Recording {
     }
 
     pub fn last_snapshot(&self) -> Option<Digest> {
-        let context = &self.record().context;
-        context.code_snapshot.or(context.in_place_snapshot)
+        self.record().context.snapshot()
     }
 
     pub fn snapshot_of(&self, step: &RecordedTask) -> Option<Digest> {

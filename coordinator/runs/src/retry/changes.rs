@@ -33,11 +33,12 @@ use dagmar_storage::{BlobSource, StoredItems};
 
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
 use super::written_files::{
-    WriteOrigin, WrittenFiles, if_available, load_trace, period_of, state_of, without_dots,
+    WriteOrigin, WrittenFiles, load_trace, period_of, state_of, without_dots,
 };
 use super::{plan, step_source};
 use crate::archive::Archive;
 use crate::images::{self, ImagesByName};
+use crate::recorded_inputs::if_available;
 use crate::steps::{TaskIndex, for_each_step};
 use crate::{RunBackend, WorkingTree, blobs};
 
@@ -79,7 +80,7 @@ pub(crate) fn find(
     let (record, context) = (&archive.manifest.record, &submission.context);
     let (tree, written) = (backend.working_tree(), WrittenFiles::of(archive, backend)?);
     let mut snapshots = Snapshots { blobs: backend, loaded: HashMap::new() };
-    let snapshot = snapshots.get(project_snapshot(context))?;
+    let snapshot = snapshots.get(context.snapshot())?;
     let hashes = tree.map(|tree| tree.file_hashes()).unwrap_or_default();
     let live = tree.map(|tree| LiveFiles { project: tree.root(), hashes: &hashes });
     let is_in_place = context.code_snapshot.is_none();
@@ -101,7 +102,7 @@ pub(crate) fn find(
         changed_variables: HashMap::new(),
         changed_inputs: BTreeMap::new(),
         used_values: BTreeMap::new(),
-        earlier_snapshots: BTreeSet::from_iter(project_snapshot(&record.context)),
+        earlier_snapshots: BTreeSet::from_iter(record.context.snapshot()),
         findings: Findings::default(),
     };
     let tasks = TaskIndex::new(graph);
@@ -147,11 +148,6 @@ pub(crate) fn find(
     Ok((GraphChanges::between(recorded, graph, &external), Findings { written, ..findings }))
 }
 
-/// The project at the submission of a run, wherever its steps run.
-fn project_snapshot(context: &RunContext) -> Option<Digest> {
-    context.code_snapshot.or(context.in_place_snapshot)
-}
-
 struct Snapshots<'a> {
     blobs: &'a dyn BlobSource,
     loaded: HashMap<Digest, Option<Rc<Tree>>>,
@@ -195,7 +191,7 @@ struct StepReview<'a> {
 impl<'a> StepReview<'a> {
     fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
         let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
-        let root = step.code_snapshot(self.context, None).or(project_snapshot(self.context));
+        let root = step.code_snapshot(self.context, None).or(self.context.snapshot());
         self.add_used_values(step, trace.as_ref());
         if trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
-use dagmar_common::record::artifacts::{artifacts_in, is_unavailable};
+use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
@@ -17,6 +17,7 @@ use dagmar_storage::trace::{Doubt, FileState, Trace, TracedPath};
 use dagmar_storage::tree::{self, Entry, EntryKind};
 
 use crate::archive::Archive;
+use crate::recorded_inputs::if_available;
 use crate::steps::{TaskIndex, for_each_step};
 
 #[derive(Debug, Default)]
@@ -214,11 +215,4 @@ pub(super) fn load_trace(
     blobs: &dyn BlobSource,
 ) -> Result<Option<Trace>, Error> {
     Trace::named_in(&step.outputs).map_or(Ok(None), |blob| if_available(Trace::load(blobs, blob)))
-}
-
-pub(super) fn if_available<T>(loaded: Result<T, Error>) -> Result<Option<T>, Error> {
-    match loaded {
-        Err(error) if is_unavailable(&error) => Ok(None),
-        loaded => loaded.map(Some),
-    }
 }
