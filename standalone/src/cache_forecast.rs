@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, EdgeKind, Graph, MapItems, NodeKind, ParameterKinds, StepArgument,
-    Task,
+    Composite, CompositeMode, EdgeKind, Graph, MapItems, NodeKind, ParameterKinds, Return,
+    StepArgument, Task,
 };
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
 use dagmar_common::lease::{MapNames, OutputSource, OutputValue, StartTrial, TrialName};
@@ -43,7 +43,8 @@ pub(crate) fn forecast(
         forecast: CacheForecast::new(),
     };
     let scope = Arc::new(initial_scope(submission));
-    walk.frame(&Frame { section: SectionNo(0), scope, indices: Vec::new(), maps: Arc::default() });
+    let (indices, maps) = (Vec::new(), Arc::default());
+    walk.frame(&Frame { section: SectionNo(0), scope, indices, maps, reduced: None });
     walk.forecast
 }
 
@@ -103,6 +104,8 @@ struct Frame {
     /// Its number in each enclosing composite, and the names that those give to their items.
     indices: Vec<u32>,
     maps: Arc<[MapNames]>,
+    /// What its task returns, if that is a reducer.
+    reduced: Option<Vec<Return>>,
 }
 
 /// The outputs of a node or a frame. The lowest bit of a rank says whether a map collects the value
@@ -165,7 +168,11 @@ impl Walk<'_> {
         scope: Option<Scope>,
     ) -> Option<Vec<OutputValue>> {
         self.tasks[task].cache.as_ref()?;
-        let start = scope.and_then(|scope| self.trial(frame, node, &self.tasks[task], scope));
+        let mut task = self.tasks[task].clone();
+        if let Some(returns) = &frame.reduced {
+            Arc::make_mut(&mut task).returns.clone_from(returns);
+        }
+        let start = scope.and_then(|scope| self.trial(frame, node, &task, scope));
         let step = self.forecast.entry(self.graph.path(frame.section, node, &[])).or_default();
         match start.map(|start| self.cache.predict(&start)) {
             Some(Ok(CachePrediction::Hit(mut outputs))) => {
@@ -204,10 +211,51 @@ impl Walk<'_> {
                 scope: Arc::new(Scope { overlay, base: Some(scope.clone()) }),
                 indices: [&parent.indices[..], &[index]].concat(),
                 maps: maps.clone(),
+                reduced: None,
             }));
         }
         let results = results.into_iter().collect::<Option<Vec<_>>>()?;
-        composite.reducer().is_none().then(|| self.merge(composite, &results))
+        let mut outputs = self.merge(composite, &results);
+        let Some(section) = composite.reducer() else { return Some(outputs) };
+
+        let (inputs, returns) = self.reducer_inputs(&mut outputs);
+        if !returns.is_empty() {
+            let reduced = self.frame(&Frame {
+                section,
+                scope: Arc::new(Scope { overlay: inputs, base: Some(scope) }),
+                indices: [&parent.indices[..], &[results.len() as u32]].concat(),
+                maps: parent.maps.iter().cloned().chain([MapNames::default()]).collect(),
+                reduced: Some(returns),
+            })?;
+            for output in &mut outputs {
+                if let Some((_, value)) = reduced.get(&output.key) {
+                    output.value = value.clone();
+                }
+            }
+        }
+        Some(outputs)
+    }
+
+    /// What a reducer is given and returns. An empty list becomes null without it.
+    fn reducer_inputs(&self, merged: &mut [OutputValue]) -> (ValueView, Vec<Return>) {
+        let is_failures = |name: &str| {
+            let mut allowances = self.graph.composites.iter().filter_map(Composite::allowance);
+            allowances.any(|allowance| allowance.failures_as == name)
+        };
+        let mut inputs = ValueView::default();
+        for output in merged.iter_mut().filter(|output| !is_failures(&output.key)) {
+            let is_list = output.source == OutputSource::File;
+            if is_list && output.value.raw_json() == "[]" {
+                output.value = Value::from_raw_json("null");
+            }
+            inputs = inputs.with(&output.key, Rank::from(is_list), output.value.clone());
+        }
+        let mut returns = Vec::new();
+        inputs.for_each(&mut |name, rank, value| {
+            let is_list = rank & 1 == 1 && value.raw_json().starts_with('[');
+            returns.extend(is_list.then(|| Return::json(name)));
+        });
+        (inputs, returns)
     }
 
     /// The values with which each frame of a composite starts.
@@ -236,7 +284,6 @@ impl Walk<'_> {
         }
     }
 
-    /// None for a directory that has changed, since a dry run does not store its listing.
     fn items(&self, items: &MapItems, scope: &Scope) -> Option<String> {
         let request = ItemsRequest::new(items, |name| scope.get(name).cloned())?;
         request.compute(&StoredItems(self.backend)).ok()

@@ -91,11 +91,14 @@ impl<'a> SubmissionBuilder<'a> {
         mut pipeline: CompiledPipeline,
         reuses_run: bool,
     ) -> Result<Submission, Error> {
-        self.resolve_data(&mut pipeline, DataMode::DryRun)?;
-        let mut submission = self.without_code(pipeline)?;
-        let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache.is_some());
+        let graph = graph::decode(&pipeline.graph)
+            .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+        let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
         // On a cluster, only workers look up the cache.
         let predicts_hits = has_cache && self.service.shares_working_tree();
+        let mode = if predicts_hits { DataMode::Listings } else { DataMode::DryRun };
+        self.resolve_data(&mut pipeline, mode)?;
+        let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() && (reuses_run || predicts_hits) {
             self.add_snapshot(&mut submission)?;
         } else if reuses_run || predicts_hits {

@@ -76,6 +76,12 @@ def test_searches_for_package_metadata_are_announced(project: Project) -> None:
     assert python(project, "-c", script) == ("1.5\n", ["packages", "list ."])
 
 
+def test_searches_for_path_files_are_announced(project: Project) -> None:
+    project.write("lib/demo.pth")
+    script = "import site, sys; site.addsitedir('lib'); print(sys.getprofile())"
+    assert python(project, "-c", script) == ("None\n", ["path-files", "list lib"])
+
+
 @pytest.mark.parametrize("directory", ["src", "site-packages"])
 def test_an_edit_within_the_same_second_is_not_hidden_by_bytecode(
     project: Project, directory: str

@@ -120,6 +120,31 @@ steps:
 }
 
 #[test]
+fn a_plan_follows_a_changed_directory_and_a_reducer() {
+    let project = TestProject::with(
+        "
+cache: true
+parameters: {data: {type: dir, default: ./data}}
+steps:
+  each:
+    type: map
+    iterate_on: data
+    iterate_as: file
+    branch: {steps: {s: {command: 'echo n=$(cat $file) >> $DAGMAR_OUTPUT'}}}
+    reducer: max
+  last: {needs: [each], command: echo $n}
+",
+    );
+    let plan = || project.dagmar(&["run", "--dry-run"]).out;
+    project.write("data/a", "1");
+    project.write("data/b", "2");
+    assert_eq!(project.dagmar(&["run"]).code, Some(0));
+    assert_eq!(plan().matches("keeps its").count(), 3, "{}", plan());
+    project.write("data/c", "3");
+    assert!(plan().contains("keeps 2 results, runs for 1 item"), "{}", plan());
+}
+
+#[test]
 fn a_retry_bypasses_the_cache() {
     let project = TestProject::with(&format!("steps: {{s: {{cache: true, command: '{TOKEN}'}}}}"));
     let token = || project.run_log("r").expect("the run has a log")["parameters"]["token"].clone();

@@ -131,6 +131,41 @@ fn a_database_that_is_only_queried_is_an_input() {
 }
 
 #[test]
+fn a_read_only_query_of_a_write_ahead_log_is_cached() {
+    let project = EditedProject::new(&cached_script("python3 query.py 'select x from t'"));
+    project.project.write("sql.py", SQL);
+    project.project.write("query.py", &SQL.replace("'db'", "'file:db?mode=ro', uri=True"));
+    let create = "python3 sql.py 'pragma journal_mode=wal' 'create table t as select 1 as x'";
+    project.check(&[
+        (create, "s", "1"),
+        ("", "", "1"),
+        ("python3 sql.py 'update t set x = 2'", "s", "2"),
+    ]);
+}
+
+#[test]
+fn a_flag_that_the_step_deletes_is_an_input() {
+    let script = "if test -f flag; then echo set; else echo unset; fi; rm -f flag";
+    EditedProject::new(&cached_script(script)).check(&[
+        ("touch flag", "s", "set"),
+        ("", "s", "unset"),
+        ("touch flag", "", "set"),
+        ("", "", "unset"),
+    ]);
+}
+
+#[test]
+fn only_the_installed_packages_that_a_step_uses_count() {
+    let in_site = |script: &str| format!("cd venv/lib/*/site-packages; {script}");
+    let install = in_site("echo V=1 > lib.py");
+    EditedProject::new(&cached_script("venv/bin/python -c 'import lib; print(lib.V)'")).check(&[
+        (&format!("python3 -m venv --without-pip venv; {install}"), "s", "1"),
+        (&in_site("touch other.py; mkdir other-1.dist-info"), "", "1"),
+        (&in_site("echo 'import lib; lib.V = 2' > patch.pth"), "s", "2"),
+    ]);
+}
+
+#[test]
 fn a_step_that_updates_a_database_always_runs() {
     let script = "python3 sql.py 'insert into t values (1)' 'select count(*) from t'";
     let project = EditedProject::new(&cached_script(script));

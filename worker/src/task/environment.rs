@@ -96,8 +96,6 @@ struct SharedEnvironment {
     values: BTreeMap<Arc<str>, Value>,
     /// The bytes still available for parameter variables.
     budget: usize,
-    /// The search path, if the task has its own.
-    python_path: Option<Vec<u8>>,
     /// Kept alive because the key holds the addresses of scope and task.
     _keep_alive: (Scope, Option<Arc<Task>>),
     /// For a handler or a finalizer: the steps before it, whose failures are next to `file`.
@@ -188,8 +186,7 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<TrialEnvironment> {
-        let has_own = !start.task.environment.env.is_empty() || !extra_variables.is_empty();
-        let task = Some(&start.task).filter(|_| has_own);
+        let task = Some(&start.task).filter(|task| has_own_variables(task, extra_variables));
         let preceding =
             start.preceding_steps.as_ref().map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
@@ -224,17 +221,14 @@ impl Environments {
                 trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
             additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
         }
-        if start.task.is_traced() && crate::executor::for_task(&start.task).is_direct() {
-            additions.push_entry(PYTHON_PATH, &self.traced_python_path(&key));
-        }
         Ok(TrialEnvironment { key, id, additions, output })
     }
 
     /// The startup modules come first, so that Python lists no other directory before they run.
-    fn traced_python_path(&self, key: &ScopeKey) -> Vec<u8> {
-        let own = self.by_key.get(key).and_then(|shared| shared.python_path.as_ref());
+    fn traced_python_path(&self, entries: &PackedStrings) -> Vec<u8> {
+        let own = python_path_in(entries);
         let startup = self.library.join(STARTUP_DIR);
-        [startup.as_os_str().as_bytes(), own.unwrap_or(&self.python_path)].join(&b':')
+        [startup.as_os_str().as_bytes(), own.as_ref().unwrap_or(&self.python_path)].join(&b':')
     }
 
     /// Records the end of a trial that was prepared with `key`.
@@ -269,7 +263,7 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<SharedEnvironment> {
-        let has_own = !start.task.environment.env.is_empty() || !extra_variables.is_empty();
+        let has_own = has_own_variables(&start.task, extra_variables);
         let is_plain = !has_own && map.is_none() && start.preceding_steps.is_none();
         let extension = if is_plain { self.extend_latest(start) } else { None };
         let map_environment = map.and_then(|key| self.by_key.get(&key));
@@ -316,6 +310,9 @@ impl Environments {
         for (name, value) in extra_variables {
             entries.push_entry(name, value);
         }
+        if has_startup_modules(&start.task) {
+            entries.push_entry(PYTHON_PATH, &self.traced_python_path(&entries));
+        }
         let (file, file_stamp) =
             self.write_parameters(start, ParameterFile::Parameters, &values)?;
         // The last entry of a name counts, so ours come after the parameters.
@@ -331,7 +328,6 @@ impl Environments {
         }
         add_run_variables(start, self.is_on_cluster, &mut entries);
         let id = self.define(base_id, &entries, batch);
-        let python_path = if has_own { python_path_in(&entries) } else { None };
         if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
             map_environment.references += 1;
         }
@@ -346,7 +342,6 @@ impl Environments {
             file_stamp,
             values,
             budget,
-            python_path,
             _keep_alive,
             preceding,
         })
@@ -407,7 +402,6 @@ impl Environments {
             file_stamp,
             values,
             budget,
-            python_path: None,
             _keep_alive,
             preceding,
         };
@@ -519,6 +513,15 @@ impl Environments {
 pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
     let dirs = [path, library.as_os_str().as_bytes()];
     dirs.into_iter().filter(|dir| !dir.is_empty()).collect::<Vec<_>>().join(&b':')
+}
+
+/// Whether a task cannot share its environment with other tasks.
+fn has_own_variables(task: &Task, extra_variables: &[(String, Vec<u8>)]) -> bool {
+    !task.environment.env.is_empty() || !extra_variables.is_empty() || has_startup_modules(task)
+}
+
+fn has_startup_modules(task: &Task) -> bool {
+    task.is_traced() && crate::executor::for_task(task).is_direct()
 }
 
 fn python_path_in(entries: &PackedStrings) -> Option<Vec<u8>> {

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `ignore` | the thread's next traced call is not an input |
 //! | `packages` | the thread's next listing only looks for package metadata |
+//! | `path-files` | the thread's next listing only looks for Python's `.pth` files |
 //! | `value/NAME` | the step has looked up this parameter |
 //! | `values` | the step has seen all parameters |
 //! | `module/SHA256/PATH` | the step has imported this source from the absolute `PATH` |

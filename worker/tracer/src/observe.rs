@@ -76,7 +76,7 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         }
     }
     let mut observer = Observer { layout, accesses: &accesses, fresh: BTreeSet::new(), observed };
-    for (path, access) in &accesses {
+    for (path, access) in accesses.iter().filter(|(path, _)| !is_sqlite_index(path, &accesses)) {
         match hashes.state(path.as_path()) {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
             Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
@@ -86,6 +86,15 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
     observed.inputs.sort();
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
     observed
+}
+
+/// Whether a file is the shared memory of SQLite's write-ahead log. Every reader changes it, and it
+/// holds nothing that the log does not.
+fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -> bool {
+    let database = path.as_path().as_os_str().as_bytes().strip_suffix(b"-shm");
+    database.is_some_and(|database| {
+        accesses.contains_key(&TracedPath::new(OsStr::from_bytes(&[database, b"-wal"].concat())))
+    })
 }
 
 impl Layout {
@@ -185,8 +194,13 @@ impl<'a> Observer<'a> {
     fn add_modified(&mut self, path: &TracedPath, access: &Access, current: Current) {
         let was_read = access.seen == Seen::Content || access.module.is_some();
         let keeps_old_content = was_read || access.is_updated && !access.is_owned();
+        // The step has looked for the path, and later only removed it: a flag, for example.
+        let was_consumed = access.seen == Seen::Metadata
+            && !access.is_replaced
+            && !access.is_updated
+            && current.state == FileState::Absent;
         match &access.before {
-            Found::File { stamp, is_executable } if keeps_old_content => {
+            Found::File { stamp, is_executable } if keeps_old_content || was_consumed => {
                 let (size, is_executable) = (stamp.size, *is_executable);
                 let old =
                     access.hash_before.map(|hash| FileState::File { hash, size, is_executable });
@@ -194,13 +208,17 @@ impl<'a> Observer<'a> {
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
-                if access.hash_before.is_none() || access.hash_before != current.state.hash() {
+                if old.is_none() || keeps_old_content && access.hash_before != current.state.hash()
+                {
                     self.doubt(Doubt::ModifiedInput, path);
                 }
             }
             // The step has followed or moved the link.
             Found::Link(target) if was_read => {
                 self.input(path, Observation::State(FileState::Link(target.clone())));
+            }
+            Found::Absent if was_consumed => {
+                self.input(path, Observation::State(FileState::Absent))
             }
             Found::Absent => {
                 if access.is_updated {
@@ -255,7 +273,8 @@ impl<'a> Observer<'a> {
             let (was_listed, exists) =
                 (names.binary_search(name).is_ok(), now.binary_search(name).is_ok());
             match self.role_of(&path.join(name), exists) {
-                _ if !listing.counts(name) => {}
+                _ if !listing.records(name) => {}
+                _ if !listing.counts(name) => kept.extend(was_listed.then(|| name.clone())),
                 EntryRole::Own => listing.ignored.extend(exists.then(|| name.clone())),
                 EntryRole::Deleted if is_recreated => listing.ignored.push(name.clone()),
                 EntryRole::Deleted => kept.push(name.clone()),

@@ -31,6 +31,13 @@ pub struct Paths {
     accesses: HashMap<OsString, Access>,
     /// Files that were opened for reading and writing, and may be truncated before they are read.
     unread: HashMap<OsString, Unread>,
+    probes: HashMap<Tracee, Probe>,
+}
+
+/// The lookups of one path that a thread has made since its last other call.
+struct Probe {
+    path: PathBuf,
+    is_first_sight: bool,
 }
 
 struct Unread {
@@ -138,6 +145,18 @@ impl Paths {
         }
     }
 
+    pub fn look_up(&mut self, thread: Tracee, path: PathBuf) {
+        let is_first_sight = self.access(&path).seen == Seen::Nothing;
+        self.see(&path, Seen::Metadata);
+        if self.probes.get(&thread).is_none_or(|probe| probe.path != path) {
+            self.probes.insert(thread, Probe { path, is_first_sight });
+        }
+    }
+
+    pub fn end_probe(&mut self, thread: Tracee) {
+        self.probes.remove(&thread);
+    }
+
     pub fn open(&mut self, thread: Tracee, path: &Path, flags: c_int) {
         let has = |flag| flags & flag != 0;
         let mode = flags & libc::O_ACCMODE;
@@ -150,7 +169,12 @@ impl Paths {
         }
         match self.found(path) {
             Found::Absent if !has(libc::O_CREAT) => self.see(path, Seen::Metadata),
-            Found::Absent if has(libc::O_EXCL | libc::O_TRUNC) => self.replace(thread, path),
+            // Had the file existed, the call would have failed.
+            Found::Absent if has(libc::O_EXCL) => {
+                self.see(path, Seen::Metadata);
+                self.replace(thread, path);
+            }
+            Found::Absent if has(libc::O_TRUNC) => self.replace(thread, path),
             Found::Absent => self.update(path),
             _ if has(libc::O_CREAT) && has(libc::O_EXCL) => self.see(path, Seen::Metadata),
             Found::File { .. } if has(libc::O_TRUNC) => self.replace(thread, path),
@@ -225,7 +249,17 @@ impl Paths {
         }
     }
 
+    /// A lookup directly before the removal is a part of it, as in `rm -f`. After any other, the
+    /// step may have acted on what it found.
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
+        let probe = self.probes.remove(&thread).filter(|it| it.is_first_sight && it.path == path);
+        let access = self.access(path);
+        if access.seen == Seen::Metadata && !access.is_owned() {
+            match probe {
+                Some(_) => access.seen = Seen::Nothing,
+                None => hash_before(path, access),
+            }
+        }
         self.discard(thread, path).is_removed = true;
     }
 

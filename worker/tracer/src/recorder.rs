@@ -32,7 +32,7 @@ pub struct Recorder {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hint {
     IgnoreNextCall,
-    NextListingIsForPackages,
+    FilterNextListing(ListingFilter),
 }
 
 /// A thread that is about to make a call.
@@ -68,6 +68,7 @@ impl Recorder {
     }
 
     pub fn on_exit(&mut self, thread: Tracee) {
+        self.paths.end_probe(thread);
         self.hints.remove(&thread);
     }
 
@@ -96,6 +97,9 @@ impl Recorder {
         if self.take_hint(thread, Hint::IgnoreNextCall) {
             return Ok(());
         }
+        if !matches!(call, Call::LookUp(_) | Call::Remove(_)) {
+            self.paths.end_probe(thread);
+        }
         let socket = arguments[0] as c_int;
         match call {
             Call::Open(path, flags) => {
@@ -114,17 +118,14 @@ impl Recorder {
                     None if path.as_os_str().is_empty() => {}
                     None => {
                         let path = self.resolve(stop, argument, &path)?;
-                        path.inspect(|path| self.paths.see(path, Seen::Metadata));
+                        path.into_iter().for_each(|path| self.paths.look_up(thread, path));
                     }
                 }
             }
             Call::Execute(path) => {
                 self.on_path(stop, path, |paths, it| paths.execute(thread, it))?
             }
-            Call::List(path) => {
-                let is_for_packages = self.take_hint(thread, Hint::NextListingIsForPackages);
-                self.list(stop, path, is_for_packages)?;
-            }
+            Call::List(path) => self.list(stop, path)?,
             Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
             Call::Truncate(path) => self.on_path(stop, path, |paths, path| {
                 if arguments[1] == 0 && matches!(paths.found(path), Found::File { .. }) {
@@ -186,9 +187,11 @@ impl Recorder {
                 access.module = hash;
             }
         } else {
+            let mut filter = |it| _ = self.hints.insert(thread, Hint::FilterNextListing(it));
             match announcement {
                 b"ignore" => _ = self.hints.insert(thread, Hint::IgnoreNextCall),
-                b"packages" => _ = self.hints.insert(thread, Hint::NextListingIsForPackages),
+                b"packages" => filter(ListingFilter::PackageMetadata),
+                b"path-files" => filter(ListingFilter::PathFiles),
                 b"values" => self.report.saw_all_values = true,
                 _ => {}
             }
@@ -225,18 +228,14 @@ impl Recorder {
     }
 
     /// A listing takes several calls, and only the first one, at offset 0, is announced.
-    fn list(
-        &mut self,
-        stop: Stop,
-        argument: PathArgument,
-        is_for_packages: bool,
-    ) -> io::Result<()> {
+    fn list(&mut self, stop: Stop, argument: PathArgument) -> io::Result<()> {
+        let hint = self.hints.remove(&stop.thread);
         let Some(path) = self.resolve(stop, argument, Path::new(""))? else { return Ok(()) };
-        let was_for_packages =
-            matches!(self.paths.access(&path).listing, Some((ListingFilter::PackageMetadata, _)));
-        if is_for_packages {
-            self.paths.list(&path, ListingFilter::PackageMetadata);
-        } else if !was_for_packages || stop.thread.is_at_start(stop.arguments[0] as c_int)? {
+        let listing = self.paths.access(&path).listing.as_ref();
+        let was_filtered = listing.is_some_and(|(filter, _)| *filter != ListingFilter::All);
+        if let Some(Hint::FilterNextListing(filter)) = hint {
+            self.paths.list(&path, filter);
+        } else if !was_filtered || stop.thread.is_at_start(stop.arguments[0] as c_int)? {
             self.paths.list(&path, ListingFilter::All);
         }
         Ok(())

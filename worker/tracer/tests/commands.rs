@@ -16,12 +16,17 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("absent", "", "cat x/y/z || true", "x/y/z: absent"),
     ("overwritten", "echo 1 >a; echo 2 >b", "cp a b", "a: file, wrote b"),
     ("looked_up_then_written", "echo 1 >a", "cp a b", "a: file, b: absent or own, wrote b"),
+    ("exclusive", "", "dd of=a conv=excl </dev/null", "a: absent or own, wrote a"),
     ("truncated_by_descriptor", "echo 1 >a; echo 2 >b", "sort -o b a", "a: file, wrote b"),
     ("temporary", "", "echo 1 >t; cat t; rm t", ""),
     ("renamed_into_place", "echo 0 >b", "echo 1 >t; mv t b", "wrote b"),
     ("renamed_directory", "", "mkdir t; echo 1 >t/a; mv t d", "wrote d, wrote d/a"),
     ("moved_input", "echo 1 >a", "mv a b", "a: file, deleted a, wrote b, modified a"),
     ("deleted", "echo 1 >a", "rm -f a b", "deleted a, deleted b"),
+    ("flag", "echo 1 >a", "test -f a; rm a", "a: file, deleted a"),
+    ("absent_flag", "", "test ! -f a; rm -f a", "a: absent, deleted a"),
+    ("checked_then_rebuilt", "echo 1 >a", "test -f a; rm a; echo 2 >a", "wrote a"),
+    ("sqlite_index", "touch d-wal d-shm", "cat d-wal d-shm; echo 1 >>d-shm", "d-wal: file"),
     ("appended", "echo 1 >a", "echo 2 >>a", "a: file, wrote a, modified a"),
     ("appended_to_nothing", "", "echo 2 >>a", "a: absent or empty, wrote a"),
     ("edited", "echo 1 >a", "x=$(cat a); echo 2 >a", "a: file, wrote a, modified a"),
@@ -118,6 +123,7 @@ import os
 def announce(text): os.access('/dev/null/dagmar/' + text, os.F_OK)
 announce('value/n')
 announce('ignore'); os.access('ignored', os.F_OK); os.access('counted', os.F_OK)
+announce('path-files'); os.listdir('d')
 announce('packages'); os.listdir('d')
 os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
     let (observed, _) = trace("mkdir d d/a.dist-info; touch d/m.py", &["python3", "-Ic", program]);

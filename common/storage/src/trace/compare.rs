@@ -134,15 +134,15 @@ impl FileState {
 
 impl Listing {
     fn changes(&self, path: &TracedPath, view: &dyn FileView) -> Option<Vec<Change>> {
-        let mut current = match view.state(path)? {
+        let current = match view.state(path)? {
             FileState::Directory => view.list(path)?,
             FileState::Absent if self.may_be_absent => Vec::new(),
             FileState::Absent => return Some(vec![Change::Removed(path.clone())]),
             _ => return Some(vec![Change::Modified(path.clone())]),
         };
-        current.retain(|name| self.counts(name));
         let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
-            let names = names.iter().filter(|name| others.binary_search(name).is_err());
+            let names =
+                names.iter().filter(|it| self.counts(it) && others.binary_search(it).is_err());
             names.take(CHANGES_MAX).map(|name| change(path.join(name))).collect::<Vec<Change>>()
         };
         let added = only_in(&current, &self.names, Change::Added);

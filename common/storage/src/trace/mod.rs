@@ -112,12 +112,15 @@ pub struct Listing {
     pub may_be_absent: bool,
 }
 
+/// Each filter selects a subset of the one before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum ListingFilter {
     #[default]
     All,
     /// Python searched the directory for the metadata of installed packages.
     PackageMetadata,
+    /// Python searched the directory for `.pth` files, as it does whenever it starts.
+    PathFiles,
 }
 
 /// What a step left at a path. [`FileState::Absent`] is a deletion.
@@ -204,12 +207,24 @@ impl SharedInputs {
 
 impl Listing {
     pub fn counts(&self, name: &EntryName) -> bool {
+        let is_path_file = name.as_bytes().ends_with(b".pth");
         let is_selected = match self.filter {
             ListingFilter::All => name.as_bytes() != BYTECODE_DIR.as_bytes(),
-            ListingFilter::PackageMetadata => name.as_bytes().ends_with(b"-info"),
+            ListingFilter::PackageMetadata => is_path_file || is_package_metadata(name),
+            ListingFilter::PathFiles => is_path_file,
         };
         is_selected && self.ignored.binary_search(name).is_err()
     }
+
+    /// Whether an entry belongs in `names`. That of a package tells its version, even if it does
+    /// not count.
+    pub fn records(&self, name: &EntryName) -> bool {
+        self.counts(name) || self.filter == ListingFilter::PathFiles && is_package_metadata(name)
+    }
+}
+
+fn is_package_metadata(name: &EntryName) -> bool {
+    name.as_bytes().ends_with(b"-info")
 }
 
 impl FileState {

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{DataRef, FileContent, FileLocation, TreeRef, display_path};
+use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Parameter, ParameterKind};
 use dagmar_common::ids::Digest;
@@ -15,11 +15,12 @@ use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
 use dagmar_storage::hash_memo::{FileStamp, HashMemo};
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::{
-    self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, TreeWriter,
-    Unsupported, Walk,
+    self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, Tree,
+    TreeWriter, Unsupported, Walk,
 };
 
 use super::meter::Meter;
+use super::with_listing;
 use crate::{ProjectDir, STATE_DIR};
 
 pub(super) struct LocalInput {
@@ -77,15 +78,16 @@ impl LocalInput {
         Ok(LocalInput { path, listing, memo })
     }
 
+    /// Also returns the listing of a directory.
     pub fn store(
         mut self,
         name: PathBuf,
         sink: &mut dyn BlobSink,
         meter: &Meter<'_>,
-    ) -> Result<DataRef, Error> {
+    ) -> Result<(DataRef, Option<Tree>), Error> {
         Ok(match self.listing.take() {
-            Some(listing) => DataRef::Dir { name, tree: self.store_dir(listing, sink, meter)? },
-            None => DataRef::File { name, content: self.store_file(sink, meter)? },
+            Some(listing) => with_listing(name, self.store_dir(listing, sink, meter)?),
+            None => (DataRef::File { name, content: self.store_file(sink, meter)? }, None),
         })
     }
 
@@ -109,7 +111,7 @@ impl LocalInput {
         Listing { files, others }: Listing,
         sink: &mut dyn BlobSink,
         meter: &Meter<'_>,
-    ) -> Result<TreeRef, Error> {
+    ) -> Result<StoredTree, Error> {
         let known = self.memo.load();
         let unknown = files.iter().filter(|file| known.hash(file.stamp).is_none());
         meter.add_work(unknown.map(|file| file.stamp.size).sum());
@@ -137,7 +139,7 @@ impl LocalInput {
         let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
         // The packs may never arrive, but the next writer asks for each one before it reuses it.
         self.memo.replace(stamps.into_iter().zip(stored.tree.files().map(|(_, content)| content)));
-        Ok(stored.reference)
+        Ok(stored)
     }
 }
 
@@ -303,7 +305,7 @@ mod tests {
 
         let mut sink = store.writer().unwrap();
         sink.put_bytes(Digest::of(&other), other.clone()).unwrap();
-        let reference = store_dir(&mut sink).unwrap();
+        let reference = store_dir(&mut sink).unwrap().reference;
         sink.commit().unwrap();
         let tree = Tree::load(&store, &reference).unwrap();
         assert_eq!(tree.files().next().unwrap().1.hash, Digest::of(&other));

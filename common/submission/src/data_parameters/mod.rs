@@ -11,7 +11,7 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, Parameter, ParameterKind};
 use dagmar_compiler::CompiledPipeline;
 use dagmar_storage::bucket;
-use dagmar_storage::tree::{BlobSink, Tree};
+use dagmar_storage::tree::{BlobSink, StoredTree, Tree};
 use dagmar_storage::upload::HashOnly;
 use local::LocalInput;
 use meter::Meter;
@@ -26,6 +26,8 @@ pub(crate) enum DataMode {
     Upload,
     /// Computes the references, and stores nothing.
     DryRun,
+    /// Stores only the listings of directories, from which the items of a map are predicted.
+    Listings,
 }
 
 /// What a path or a URL held when it was listed.
@@ -88,26 +90,34 @@ impl SubmissionBuilder<'_> {
         let name = reference_name(self.project, location).unwrap_or(parameter.name.clone().into());
         let meter = Meter::new(&self.notices, &parameter.name, mode);
         let on_progress = |bytes| meter.advance(bytes);
-        let (mut listed, mut reference) = (Some(input), None);
+        let (mut listed, mut stored) = (Some(input), None);
         let mut write = |sink: &mut dyn BlobSink| {
             // A listing can be too large to keep a copy of, and an upload is rarely repeated.
             let input = listed.take().map_or_else(|| self.list(parameter, location), Ok)?;
             let name = name.clone();
-            reference = Some(match input {
+            stored = Some(match input {
                 Input::Local(input) => input.store(name, sink, &meter)?,
-                Input::BucketFile(content) => DataRef::File { name, content },
-                Input::BucketDir(tree) => {
-                    DataRef::Dir { name, tree: tree.store_listing(sink)?.reference }
-                }
+                Input::BucketFile(content) => (DataRef::File { name, content }, None),
+                Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
             });
             Ok(())
         };
         match mode {
             DataMode::Upload => self.service.upload(&on_progress, &mut write)?,
-            DataMode::DryRun => write(&mut HashOnly(&on_progress))?,
+            DataMode::DryRun | DataMode::Listings => write(&mut HashOnly(&on_progress))?,
         }
-        reference.ok_or_else(|| Error::new(Code::Internal, "the service skipped an upload"))
+        let (reference, listing) =
+            stored.ok_or_else(|| Error::new(Code::Internal, "the service skipped an upload"))?;
+        if let Some(listing) = listing.filter(|_| mode == DataMode::Listings) {
+            self.service
+                .upload(&|_| {}, &mut |sink| listing.clone().store_listing(sink).map(drop))?;
+        }
+        Ok(reference)
     }
+}
+
+fn with_listing(name: PathBuf, stored: StoredTree) -> (DataRef, Option<Tree>) {
+    (DataRef::Dir { name, tree: stored.reference }, Some(stored.tree))
 }
 
 fn in_parameter(name: &str) -> impl Fn(Error) -> Error {

@@ -322,6 +322,26 @@ fn the_sdk_comes_after_the_users_python_path() {
     }
 }
 
+/// Of two entries with one name, a shell takes the last and Python the first.
+#[test]
+fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
+    let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());
+    let inherited = [("PYTHONPATH".into(), "a".into())];
+    let mut environments =
+        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch);
+    let mut trial = start(1, "true");
+    Arc::make_mut(&mut trial.task).cache = Some(Default::default());
+    let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();
+    assert!(prepared.additions.view().value_of("PYTHONPATH").is_none());
+    let mut last = None;
+    drain_requests(&mut batch, |request| {
+        if let Request::DefineEnvironment { entries, .. } = request {
+            last = python_path_in(&entries.to_packed());
+        }
+    });
+    assert_eq!(last.unwrap(), b"/library/dagmar/_startup:a:/library");
+}
+
 #[test]
 fn a_cached_function_gets_no_parameter_variables() {
     let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());

@@ -13,7 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from os import stat_result
-    from types import CodeType
+    from types import CodeType, FrameType
     from typing import Any
 
 #: `importlib.machinery` takes its classes from here.
@@ -60,6 +60,8 @@ def install() -> None:
     machinery.PathFinder.find_spec = staticmethod(find_and_patch)
     if "importlib.metadata" in sys.modules:
         _patch_metadata(sys.modules["importlib.metadata"])
+    if "site" not in sys.modules and not sys.flags.no_site:
+        sys.setprofile(_patch_site)
 
 
 def after_import(spec: "Any", patch: "Callable[[Any], None]") -> None:
@@ -110,6 +112,23 @@ def _patch_metadata(module: "Any") -> None:
         return list_children(self)
 
     search_path.children = children
+
+
+def _patch_site(frame: "FrameType", event: str, _: object) -> None:
+    """A profiler, because `site` lists its directories before its import returns."""
+    if event != "call" or frame.f_globals.get("__name__") != "site":
+        return
+    add_directory = frame.f_globals.get("addsitedir")
+    if add_directory is None:
+        return
+    sys.setprofile(None)
+
+    def addsitedir(sitedir: "Any", *args: "Any", **kwargs: "Any") -> "Any":
+        if posix.access(f"{sitedir}/.", posix.R_OK):
+            announce(b"path-files")
+        return add_directory(sitedir, *args, **kwargs)
+
+    frame.f_globals["addsitedir"] = addsitedir
 
 
 # Bytecode
