@@ -286,6 +286,15 @@ steps:
 }
 
 #[test]
+fn a_reverted_edit_is_a_hit_even_if_the_step_looks_for_its_output() {
+    EditedProject::new(&cached_script("cp in out; cat out")).check(&[
+        ("echo 1 > in", "s", "1"),
+        ("echo 2 > in", "s", "2"),
+        ("echo 1 > in", "", "1"),
+    ]);
+}
+
+#[test]
 fn a_hit_never_overwrites_content_that_the_catalog_lacks() {
     // An ignored file is not part of the run's snapshot.
     EditedProject::new(&cached_script("echo result > out; echo done")).check(&[

@@ -4,7 +4,7 @@ use std::fmt;
 
 use dagmar_common::ids::Digest;
 
-use super::{EntryName, FileState, Input, Listing, Observation, Salt, Trace, TracedPath};
+use super::{EntryName, FileState, Input, Listing, Observation, Salt, TracedPath};
 
 /// A comparison stops after this many changes.
 const CHANGES_MAX: usize = 20;
@@ -37,13 +37,6 @@ pub struct Comparison {
     pub changes: Vec<Change>,
     /// The first path about which the view cannot tell.
     pub unknown: Option<TracedPath>,
-}
-
-impl Trace {
-    /// Compares the inputs, except for the shared ones. `salt` is that of this catalog.
-    pub fn compare(&self, view: &dyn FileView, salt: Option<&Salt>) -> Comparison {
-        Comparison::of(&self.inputs, view, salt.filter(|salt| salt.id() == self.key.salt))
-    }
 }
 
 impl Comparison {

@@ -1,7 +1,7 @@
 //! Traces: what a step was given, what it read and what it wrote (decision 0059).
 //!
 //! A trace is a blob, which the outcome of its attempt names. The cache, `retry`, `--dry-run` and
-//! `reproduce` all decide with [`Trace::compare`] whether it still holds.
+//! `reproduce` all decide with [`Comparison::of`] whether it still holds.
 
 mod compare;
 mod key;

@@ -19,7 +19,8 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{
-    Comparison, Conflict, KeyPart, Restoration, SharedInputs, StepKey, Trace, TracedPath, Write,
+    Comparison, Conflict, FileView, Input, KeyPart, Observation, Restoration, SharedInputs,
+    StepKey, Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
 use dagmar_storage::{BlobSource, CachedResult, Selector};
@@ -254,7 +255,7 @@ impl Trial<'_> {
         // A parameter that is new or gone is named itself.
         let parts = trace.key.differences(&key).filter(|part| **part != KeyPart::ValueNames);
         let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
-        reasons.extend(self.changed_files(&trace, view).err().unwrap_or_default());
+        reasons.extend(self.changed_files(&trace, view, &|_| false).err().unwrap_or_default());
         if reasons.is_empty() && has_candidate {
             return Ok(None);
         }
@@ -296,7 +297,7 @@ impl Trial<'_> {
         view: &StepView<'_>,
         held: &HeldContents<'_>,
     ) -> Result<Restoration, Reasons> {
-        self.changed_files(trace, view)?;
+        self.changed_files(trace, view, &|hash| held.written().contains_key(&hash))?;
 
         let is_held = |path: &TracedPath, hash| held.contains(path, hash);
         let plan = |writes: &[Write], stored: &Tree| {
@@ -319,8 +320,21 @@ impl Trial<'_> {
         planned.map_err(|conflict| vec![conflict.to_string()])
     }
 
-    fn changed_files(&self, trace: &Trace, view: &StepView<'_>) -> Result<(), Reasons> {
-        let mut comparison = trace.compare(view, Some(&self.salt));
+    /// `is_own` says whether another result of the step has written a content.
+    fn changed_files(
+        &self,
+        trace: &Trace,
+        view: &StepView<'_>,
+        is_own: &dyn Fn(Digest) -> bool,
+    ) -> Result<(), Reasons> {
+        let is_old_output = |Input { path, observed }: &&Input| match observed {
+            Observation::AbsentOrOwn(own) => {
+                view.state(path).and_then(|it| it.hash()).is_some_and(|it| it == *own || is_own(it))
+            }
+            _ => false,
+        };
+        let inputs = trace.inputs.iter().filter(|input| !is_old_output(input));
+        let mut comparison = Comparison::of(inputs, view, Some(&self.salt));
         let mut shared = Arc::default();
         if let Some(blob) = trace.shared_inputs {
             let verdict = self.compare_shared(blob, view);

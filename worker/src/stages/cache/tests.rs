@@ -171,7 +171,8 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
         Trace { inputs, writes, doubts, ..Trace::default() }
     };
     let changes = |trace: &Trace| {
-        let comparison = trace.compare(&StepView::of(&trial, None), None);
+        let comparison =
+            dagmar_storage::trace::Comparison::of(&trace.inputs, &StepView::of(&trial, None), None);
         comparison.changes.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     write("in", "1");
