@@ -32,7 +32,7 @@ use serde_json::{Value as Json, json};
 
 use super::attempts::Attempt;
 use super::jobs::stage_thread;
-use super::project_modules::DeletedModule;
+use super::project_modules::{DeletedModule, ModuleSource};
 use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
 use crate::run_as;
 
@@ -252,10 +252,17 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// A reply without a file warns that the one on disk may have been edited.
     fn send_module(&self, path: &Path) -> Result<(), Failure> {
         let Session { workspaces, attempt, stream } = self;
         let content = workspaces.snapshot_module(&attempt.start, path).map_err(Failure::Data)?;
-        let Some(content) = content else { return Ok(()) };
+        let content = match content {
+            ModuleSource::Disk => return Ok(()),
+            ModuleSource::DiskInDoubt => {
+                return reply(stream, &json!({}), None).map_err(Failure::Connection);
+            }
+            ModuleSource::Snapshot(content) => content,
+        };
         let file = ContentReader::new(*workspaces).open(&content).map_err(Failure::Data)?;
         reply(stream, &json!({}), Some(&file)).map_err(Failure::Connection)
     }

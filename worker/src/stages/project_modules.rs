@@ -60,6 +60,22 @@ pub(super) struct ProjectModules {
     writers: Mutex<Writers>,
 }
 
+/// Where the source of a module comes from.
+pub(super) enum ModuleSource {
+    Disk,
+    /// It changed while an untraced program ran, which may have generated it.
+    DiskInDoubt,
+    Snapshot(FileContent),
+}
+
+/// Who has changed a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Writer {
+    User,
+    Step,
+    Unknown,
+}
+
 /// What a module that is missing on disk was in the snapshot.
 pub(super) enum DeletedModule {
     File(PathBuf),
@@ -89,6 +105,7 @@ impl ProjectModules {
     /// Records that the process of an attempt is about to start, and adds its variable.
     pub fn begin(&self, start: &StartTrial, variables: &mut PackedStrings) {
         if imports_from_snapshot(&start.task) {
+            lock(&self.writers).may_import(wildcard_path(&start.name.path), now());
             let threshold = format!("{}:", self.threshold);
             let value = [threshold.as_bytes(), self.project.as_os_str().as_bytes()].concat();
             variables.push_entry(SNAPSHOT, &value);
@@ -104,7 +121,7 @@ impl ProjectModules {
 
     pub fn end(&self, fence: Fence, outputs: &[OutputValue]) {
         let trace = outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
-        lock(&self.writers).end(fence, trace, clock::wall().0.saturating_mul(1_000));
+        lock(&self.writers).end(fence, trace, now());
     }
 
     /// The times at which a file may have been written; None if it is as in the snapshot.
@@ -130,26 +147,38 @@ impl Workspaces {
     pub fn module_state(&self, start: &StartTrial, path: &TracedPath) -> Option<FileState> {
         let content =
             self.snapshot_module(start, &self.modules.get()?.project.join(path.as_path()));
-        let FileContent { hash, size, is_executable, .. } = content.ok()??;
+        let ModuleSource::Snapshot(FileContent { hash, size, is_executable, .. }) = content.ok()?
+        else {
+            return None;
+        };
         Some(FileState::File { hash, size, is_executable })
     }
 
-    /// The source to import instead of the file at the canonical `path`; None for the disk.
+    /// The source to import for the file at the canonical `path`.
     pub(super) fn snapshot_module(
         &self,
         start: &StartTrial,
         path: &Path,
-    ) -> Result<Option<FileContent>, Error> {
-        let Some((modules, relative)) = self.in_snapshot_project(path) else { return Ok(None) };
+    ) -> Result<ModuleSource, Error> {
+        let Some((modules, relative)) = self.in_snapshot_project(path) else {
+            return Ok(ModuleSource::Disk);
+        };
         let applies = self.is_in_place(start) && imports_from_snapshot(&start.task);
         let Some(times) = modules.change_times(relative).filter(|_| applies) else {
-            return Ok(None);
+            return Ok(ModuleSource::Disk);
         };
         let content = self.snapshot_tree(modules)?.get(relative).and_then(Entry::content);
-        let Some(content) = content.filter(|it| it.is_available()) else { return Ok(None) };
-        let is_generated = self.may_have_written(modules, start, relative, times)
+        let Some(content) = content.filter(|it| it.is_available()) else {
+            return Ok(ModuleSource::Disk);
+        };
+        let writer = self.writer_of(modules, start, relative, times);
+        let is_generated = writer == Writer::Step
             || self.artifact_at(modules, start, path)?.is_some_and(|hash| hash != content.hash);
-        Ok((!is_generated).then(|| content.clone()))
+        Ok(match writer {
+            _ if is_generated => ModuleSource::Disk,
+            Writer::Unknown => ModuleSource::DiskInDoubt,
+            _ => ModuleSource::Snapshot(content.clone()),
+        })
     }
 
     /// Looks up a module that Python has not found. `stem` is its path without a suffix.
@@ -160,7 +189,7 @@ impl Workspaces {
     ) -> Result<Option<DeletedModule>, Error> {
         let Some((modules, relative)) = self.in_snapshot_project(stem) else { return Ok(None) };
         for file in [stem.join("__init__.py"), stem.with_extension("py")] {
-            if self.snapshot_module(start, &file)?.is_some() {
+            if let ModuleSource::Snapshot(_) = self.snapshot_module(start, &file)? {
                 return Ok(Some(DeletedModule::File(file)));
             }
         }
@@ -169,7 +198,7 @@ impl Workspaces {
             return Ok(None);
         };
         let content = self.snapshot_module(start, &modules.project.join(&first.path))?;
-        Ok(content.map(|_| DeletedModule::NamespacePackage))
+        Ok(matches!(content, ModuleSource::Snapshot(_)).then_some(DeletedModule::NamespacePackage))
     }
 
     /// Records that a step writes or removes the file or directory at `path`.
@@ -203,27 +232,31 @@ impl Workspaces {
         tree.as_ref().map_err(Error::clone)
     }
 
-    fn may_have_written(
+    fn writer_of(
         &self,
         modules: &ProjectModules,
         start: &StartTrial,
         relative: &Path,
         times: [Nanos; 2],
-    ) -> bool {
+    ) -> Writer {
         if relative.ancestors().any(|path| lock(&modules.written).contains(path)) {
-            return true;
+            return Writer::Step;
         }
         let (step, path) = (wildcard_path(&start.name.path), TracedPath::new(relative));
-        times.into_iter().any(|time| {
-            let period = time..=time + truncation(time);
-            let suspects = lock(&modules.writers).during(period, start.fence, &step);
-            suspects.has_untraced
-                || suspects.traced.into_iter().any(|(trace, is_suspect)| {
-                    let Ok(trace) = Trace::load(self, trace) else { return is_suspect };
-                    trace.writes.iter().any(|write| write.path == path)
-                        || is_suspect && !trace.is_complete()
-                })
-        })
+        let mut is_unknown = false;
+        for time in times {
+            let suspects =
+                lock(&modules.writers).during(time..=time + truncation(time), start.fence, &step);
+            is_unknown |= suspects.has_untraced;
+            for (trace, is_suspect) in suspects.traced {
+                let trace = Trace::load(self, trace).ok();
+                if trace.iter().flat_map(|trace| &trace.writes).any(|write| write.path == path) {
+                    return Writer::Step;
+                }
+                is_unknown |= is_suspect && !trace.is_some_and(|trace| trace.is_complete());
+            }
+        }
+        if is_unknown { Writer::Unknown } else { Writer::User }
     }
 
     /// The hash of the file that an earlier step has put at `path`, also in an earlier generation.
@@ -255,6 +288,10 @@ fn is_source(path: &Path) -> bool {
 /// How much a file system may have cut off a timestamp.
 fn truncation(time: Nanos) -> Nanos {
     if time % NANOS_PER_SECOND == 0 { COARSE_CLOCK_LAG } else { 0 }
+}
+
+fn now() -> Nanos {
+    clock::wall().0.saturating_mul(1_000)
 }
 
 /// The earliest timestamp that a file can get from now on.

@@ -68,7 +68,10 @@ def is_recent(changed_ns: int) -> bool:
 def replacement(path: str) -> bytes | None:
     """The snapshot's source of a changed module; None if the one on disk counts."""
 
-    def receive(_: object, file: BinaryIO) -> bytes:
+    def receive(_: object, file: BinaryIO | None) -> bytes | None:
+        if file is None:
+            _mention(path, "uses the new version, which an untraced step may have generated")
+            return None
         return file.read()
 
     real_path = os.path.realpath(path)
@@ -145,19 +148,19 @@ def _submitted_code(loader: SourceFileLoader, path: str) -> CodeType | None:
     if "linecache" in sys.modules:
         getattr(sys.modules["linecache"], "cache", {}).pop(path, None)
     if source != on_disk:
-        _mention(path)
+        _mention(path, "uses the submitted version")
         return checked_code(loader, path, source, uses_cache=False)
     # A subclass may transform the source, and keep the result elsewhere.
     is_standard = type(loader) is SourceFileLoader
     return checked_code(loader, path, source, uses_cache=True) if is_standard else None
 
 
-def _mention(path: str) -> None:
+def _mention(path: str, consequence: str) -> None:
     if path not in _MENTIONED:
         _MENTIONED.add(path)
         print(
             f"dagmar: {path.removeprefix(_project)} has changed since the run was submitted;"
-            " this step uses the submitted version",
+            f" this step {consequence}",
             file=sys.stderr,
         )
 

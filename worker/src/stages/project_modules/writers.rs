@@ -19,6 +19,8 @@ const TRACED_MAX: usize = 65_536;
 pub struct Writers {
     running: HashMap<Fence, Writer>,
     untraced: HashMap<String, VecDeque<Period>>,
+    /// When the first attempt of each importing step began.
+    first_starts: HashMap<String, Nanos>,
     /// In the order of their ends. The traces are loaded only if a file changed meanwhile.
     traced: VecDeque<(Writer, Nanos, Digest)>,
 }
@@ -43,6 +45,10 @@ impl Writers {
         self.running.insert(fence, Writer { step, began: now, unobserved_since: None });
     }
 
+    pub fn may_import(&mut self, step: String, now: Nanos) {
+        self.first_starts.entry(step).or_insert(now);
+    }
+
     pub fn may_write(&mut self, fence: Fence, step: String, now: Nanos) {
         let writer = Writer { step, began: now, unobserved_since: None };
         self.running.entry(fence).or_insert(writer).unobserved_since.get_or_insert(now);
@@ -62,19 +68,26 @@ impl Writers {
         }
     }
 
-    /// Who may have written in `period`, for the attempt `fence` of `step`. The other attempts of
-    /// that step are no suspects, or a map that starts programs would see every edit.
+    /// Who may have written in `period`, for the attempt `fence` of `step`. Besides that attempt,
+    /// only steps that can precede it are suspects, or a map would see every edit made while any
+    /// program runs.
     pub fn during(&self, period: Period, fence: Fence, step: &str) -> Suspects {
         let overlaps = |start: Nanos, end: Nanos| start <= *period.end() && *period.start() <= end;
         let was_unobserved =
             |writer: &Writer, end| writer.unobserved_since.is_some_and(|it| overlaps(it, end));
-        let mut running = self.running.iter().filter(|(it, by)| **it == fence || by.step != step);
-        let ended = self.untraced.iter().filter(|(other, _)| *other != step);
-        let has_untraced = running.any(|(_, writer)| was_unobserved(writer, Nanos::MAX))
-            || ended.flat_map(|(_, periods)| periods).any(|it| overlaps(*it.start(), *it.end()));
+        let first_start = self.first_starts.get(step).copied().unwrap_or(Nanos::MAX);
+        let may_precede = |other: &str, end: Nanos| {
+            other != step && (end <= first_start || repeats_together(other, step))
+        };
+        let mut ended = self.untraced.iter().flat_map(|(other, periods)| {
+            periods.iter().filter(move |period| may_precede(other, *period.end()))
+        });
+        let has_untraced =
+            self.running.get(&fence).is_some_and(|it| was_unobserved(it, Nanos::MAX))
+                || ended.any(|it| overlaps(*it.start(), *it.end()));
         let traced = self.traced.iter().filter(|(writer, end, _)| overlaps(writer.began, *end));
         let traced = traced.map(|(writer, end, trace)| {
-            (*trace, writer.step != step && was_unobserved(writer, *end))
+            (*trace, may_precede(&writer.step, *end) && was_unobserved(writer, *end))
         });
         Suspects { has_untraced, traced: traced.collect() }
     }
@@ -95,6 +108,11 @@ impl Writers {
     }
 }
 
+/// Whether two steps are in the same map or loop, where they take turns.
+fn repeats_together(first: &str, second: &str) -> bool {
+    first.split_once('*').zip(second.split_once('*')).is_some_and(|(a, b)| a.0 == b.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,17 +122,29 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_is_suspected_by_itself_and_by_other_steps() {
+    fn an_attempt_is_suspected_by_itself_and_by_later_steps() {
         let mut writers = Writers::default();
         writers.may_write(Fence(1), "each.*.fit".into(), 10);
         assert!(!is_suspected(&writers, 9, 1, "each.*.fit"));
         assert!(is_suspected(&writers, 15, 1, "each.*.fit"));
-        assert!(is_suspected(&writers, 15, 3, "report"));
+        assert!(!is_suspected(&writers, 15, 3, "report"));
         assert!(!is_suspected(&writers, 15, 2, "each.*.fit"));
         writers.end(Fence(1), None, 20);
         assert!(is_suspected(&writers, 15, 3, "report"));
         assert!(!is_suspected(&writers, 21, 3, "report"));
         assert!(!is_suspected(&writers, 15, 2, "each.*.fit"));
+    }
+
+    #[test]
+    fn a_step_that_runs_beside_a_map_is_no_suspect_for_its_later_items() {
+        let mut writers = Writers::default();
+        writers.may_write(Fence(1), "download".into(), 10);
+        writers.may_import("each.*.fit".into(), 12);
+        writers.end(Fence(1), None, 20);
+        writers.may_write(Fence(2), "each.*.generate".into(), 30);
+        writers.end(Fence(2), None, 40);
+        assert!(!is_suspected(&writers, 15, 3, "each.*.fit"));
+        assert!(is_suspected(&writers, 35, 3, "each.*.fit"));
     }
 
     #[test]
