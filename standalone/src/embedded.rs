@@ -53,6 +53,8 @@ pub struct EmbeddedConfig {
     /// The run's live directory.
     pub directory: PathBuf,
     pub project: PathBuf,
+    /// Present if `project` is a fresh directory that stands for this one.
+    pub working_tree: Option<PathBuf>,
     pub share: Option<ProcessShare>,
     /// From which Python steps import project modules. None: from the files on disk.
     pub snapshot: Option<InPlaceSnapshot>,
@@ -130,7 +132,9 @@ impl EmbeddedCluster {
     ) -> Result<EmbeddedCluster, Error> {
         let (directory, project) =
             (live.dir().to_owned(), crate::fresh_directory::steps_directory(live));
-        EmbeddedCluster::open(&EmbeddedConfig { directory, project, share, snapshot }, mode)
+        let working_tree = (project != live.project()).then(|| live.project().to_owned());
+        let settings = EmbeddedConfig { directory, project, working_tree, share, snapshot };
+        EmbeddedCluster::open(&settings, mode)
     }
 
     pub fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
@@ -154,6 +158,12 @@ impl EmbeddedCluster {
             ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
         // Shared by all runs: this run's directory is `.dagmar/live/RUN`.
         let state = settings.directory.ancestors().nth(2).unwrap_or(&settings.directory);
+        if let Some(working_tree) = &settings.working_tree
+            && let Some(path) = crate::python_path::redirected(working_tree, &settings.project)
+        {
+            config.environment.retain(|(name, _)| name != crate::python_path::VARIABLE);
+            config.environment.push((crate::python_path::VARIABLE.into(), path));
+        }
         let mutexes = state.join(MUTEXES);
         config.mutexes = Some(mutexes.clone());
         config.terminal = live_directory::terminal(&settings.directory);

@@ -1,9 +1,13 @@
 //! The directory in which a run with recorded code runs in place, instead of the working tree.
 //!
 //! It is part of the run's live directory, so it survives an interruption and ends with the run.
+//! It has the path of the working tree below a root of its own, so that a relative path that leaves
+//! it finds only what was put there.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
@@ -17,17 +21,19 @@ use crate::live_directory::LiveRun;
 
 pub(crate) const DIRECTORY: &str = "project";
 
-/// A file of its own, so that a step that deletes the directory does not lead `resume` to the
-/// working tree.
+/// Has the path of the directory below [`DIRECTORY`]. A file of its own, so that a step that deletes
+/// the directory does not lead `resume` to the working tree.
 const MARKER: &str = "fresh";
 
 /// The directory in which steps without a code snapshot run.
 pub(crate) fn steps_directory(live: &LiveRun) -> PathBuf {
-    if live.dir().join(MARKER).exists() {
-        live.dir().join(DIRECTORY)
-    } else {
-        live.project().to_owned()
+    let marker = live.dir().join(MARKER);
+    if !marker.exists() {
+        return live.project().to_owned();
     }
+    let path = PathBuf::from(OsString::from_vec(fs::read(marker).unwrap_or_default()));
+    let root = live.dir().join(DIRECTORY);
+    if is_plain_path(&path) { root.join(path) } else { root }
 }
 
 pub(crate) fn create(
@@ -35,8 +41,24 @@ pub(crate) fn create(
     live: &LiveRun,
     contents: &FreshDirectory,
 ) -> Result<(), Error> {
-    files::replace_durably(&live.dir().join(MARKER), b"")?;
-    fill(blobs, contents, live.project(), &live.dir().join(DIRECTORY))
+    let canonical =
+        |path: &Path| path.canonicalize().map_err(|error| Error::storage("find", path, &error));
+    let working_tree = canonical(live.project())?;
+    let nested = working_tree.strip_prefix("/").unwrap_or(&working_tree);
+    files::replace_durably(&live.dir().join(MARKER), nested.as_os_str().as_bytes())?;
+    let root = canonical(live.dir())?.join(DIRECTORY);
+    if let Some(files) = contents.outside_files {
+        Unpacker::new(blobs, Existing::ReplaceAll)
+            .unpack(&Tree::load_root(blobs, files)?, &root)?;
+    }
+    files::create_dir_all(root.join(nested).parent().unwrap_or(&root))?;
+    fill(blobs, contents, &working_tree, &root.join(nested))?;
+    for path in &contents.outside_links {
+        let link = new_path(&root, Path::new(path))?;
+        symlink(Path::new("/").join(path), &link)
+            .map_err(|error| Error::storage("create", &link, &error))?;
+    }
+    Ok(())
 }
 
 fn fill(

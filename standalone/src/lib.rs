@@ -23,6 +23,7 @@ mod logs;
 pub mod nested_runs;
 mod private_files;
 mod project;
+mod python_path;
 mod recorded_code;
 mod restoration;
 mod run_sinks;

@@ -138,7 +138,9 @@ pub(crate) fn replace_snapshot(
     let (service, project) = (directory.service(), directory.project.dir());
     in_place_snapshot::record(&*service, project, graph, context, &directory.notices)?;
     if context.in_place_snapshot != snapshot && !earlier.is_empty() {
-        context.replaced_snapshots.push(ReplacedSnapshot { until: Some(until), snapshot });
+        // Nothing shows when an interrupted attempt ended, and so which of the changes it made.
+        let replaced = ReplacedSnapshot { until: Some(until), snapshot, ..Default::default() };
+        context.replaced_snapshots.push(replaced);
     }
     context.code_identities.splice(..0, earlier);
     Ok(())

@@ -233,6 +233,7 @@ fn measure_embedded(
     let config = EmbeddedConfig {
         directory: live,
         project: directory.to_owned(),
+        working_tree: None,
         share: None,
         snapshot: None,
     };

@@ -47,6 +47,9 @@ pub struct ReproduceArguments {
     /// Also run steps with `idempotent: false`, instead of keeping their recorded results
     #[arg(long, conflicts_with_all = ["with_changes", "last"])]
     pub run_non_idempotent: bool,
+    /// Let steps replace the results that the run has left outside the project
+    #[arg(long)]
+    pub overwrite: bool,
     /// ID of the new run [default: generated]
     #[arg(long, value_name = "ID", conflicts_with = "last")]
     pub run_id: Option<String>,
@@ -166,6 +169,7 @@ fn reproduce(
         run: arguments.run_id.as_deref().map_or_else(|| Ok(run_names::generate()), check_run_id)?,
         is_id_generated: arguments.run_id.is_none(),
         code,
+        overwrite: arguments.overwrite,
         submitter: None,
     };
     let mode = FollowOptions::new(Verbosity::Normal).start_mode();

@@ -48,6 +48,8 @@ pub struct ReproduceRequest {
     /// Whether `run` gets a suffix if it is taken.
     pub is_id_generated: bool,
     pub code: ReproducedCode,
+    /// Whether steps may replace the results that the original has left outside the project.
+    pub overwrite: bool,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,
 }

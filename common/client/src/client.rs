@@ -411,6 +411,7 @@ impl RunService for Client {
             run_non_idempotent,
             changes,
             recorded_inputs,
+            overwrite: request.overwrite,
             request_id: request_id_bytes(request.request),
             original_run_id: request.original.to_string(),
             run_id: request.run.to_string(),

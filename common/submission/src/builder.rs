@@ -195,7 +195,9 @@ impl<'a> SubmissionBuilder<'a> {
 
 /// The context of a pipeline, with the client and the project that submit it.
 pub fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunContext {
+    let directory = project.root().canonicalize().unwrap_or_default();
     RunContext {
+        project_directory: directory.to_str().unwrap_or_default().to_owned(),
         client: format!("dagmar {}", env!("CARGO_PKG_VERSION")),
         client_host: host_name(),
         project: git::project_name(project.root()),

@@ -28,7 +28,12 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.step_snapshots.clear();
     next.replaced_snapshots.clone_from(&last.replaced_snapshots);
     if last.snapshot() != snapshot {
-        let replaced = ReplacedSnapshot { until: Some(until), snapshot: last.snapshot() };
+        let replaced = ReplacedSnapshot {
+            until: Some(until),
+            snapshot: last.snapshot(),
+            has_all_writes: last.code_snapshot.is_some() || last.fresh_directory.is_some(),
+            written_paths: Vec::new(),
+        };
         next.replaced_snapshots.push(replaced);
     }
     let identity = next.identity_of(snapshot).or_else(|| last.identity_of(Some(snapshot?)));

@@ -421,7 +421,8 @@ impl run_service_server::RunService for RunGrpc {
         let (original, run) =
             (parse_run_id(&request.original_run_id)?, parse_run_id(&request.run_id)?);
         let reproduce = move |runs: &dyn RunService| {
-            let v1::ReproduceRunRequest { request_id, changes, recorded_inputs, .. } = request;
+            let v1::ReproduceRunRequest { request_id, changes, recorded_inputs, overwrite, .. } =
+                request;
             let code = match changes {
                 Some(changes) => {
                     let changes = v1::SubmitRunRequest { request_id, ..changes };
@@ -433,8 +434,15 @@ impl run_service_server::RunService for RunGrpc {
                 }
             };
             let (is_id_generated, submitter) = (request.run_id_generated, Some(submitter));
-            let request =
-                ReproduceRequest { request: id, original, run, is_id_generated, code, submitter };
+            let request = ReproduceRequest {
+                request: id,
+                original,
+                run,
+                is_id_generated,
+                code,
+                overwrite,
+                submitter,
+            };
             let StartedRun { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
             Ok(v1::ReproduceRunResponse { run_id: run.to_string(), warnings })
         };

@@ -1,6 +1,7 @@
 //! `dagmar reproduce`: past runs again on their recorded inputs, with every result compared.
 
 mod original_retry;
+mod outside;
 mod recorded;
 mod verdicts;
 mod with_changes;

@@ -107,7 +107,66 @@ fn credentials_come_from_the_working_tree() {
         &["today's .env, which has changed"],
     );
     project.remove(".env");
-    assert!(dagmar(&project, "reproduce r", DIFFERENT).err.contains("these are missing: .env"));
+    let refused = dagmar(&project, "reproduce r", NOT_VERIFIED);
+    assert!(refused.err.contains("inputs of r are missing: .env"), "{refused:?}");
+}
+
+#[test]
+fn a_file_of_a_failed_attempt_is_not_restored() {
+    for flag in ["", "--trace"] {
+        let project = TestProject::with("steps: {a: {command: sh a.sh}}");
+        project.write(
+            "a.sh",
+            "[ -e model ] || { echo $DAGMAR_RUN > model; exit 1; }
+            echo of=$(cat model) >> $DAGMAR_OUTPUT",
+        );
+        dagmar(&project, &format!("run --run-id r {flag}"), 1);
+        dagmar(&project, "retry r", 0);
+        let reproduced = dagmar(&project, "reproduce r", DIFFERENT);
+        assert!(reproduced.err.contains("steps of r were running: model"), "{reproduced:?}");
+    }
+}
+
+#[test]
+fn a_file_of_an_interrupted_attempt_is_never_certified() {
+    let outside = TestProject::new();
+    let project = TestProject::with(
+        "steps: {a: {command: sh a.sh}, b: {needs: [a], command: 'echo of=$(cat model) >> $DAGMAR_OUTPUT'}}",
+    );
+    let go = outside.path("go").display().to_string();
+    let script =
+        format!("[ -e model ] || echo $DAGMAR_RUN > model; until [ -e {go} ]; do sleep 0.01; done");
+    project.write("a.sh", &script);
+    let owner = project.start_run("r");
+    wait_until("the step has written", || (project.read("model") == "r\n").then_some(()));
+    owner.signal(Signal::KILL);
+    owner.wait();
+    project.wait_until_idle();
+    outside.write("go", "");
+    dagmar(&project, "resume r", 0);
+    let reproduced = project.dagmar(&["reproduce", "r"]);
+    assert!(matches!(reproduced.code, Some(DIFFERENT | NOT_VERIFIED)), "{reproduced:?}");
+}
+
+#[test]
+fn an_editable_package_is_imported_from_the_recorded_code() {
+    let (project, environment) =
+        (TestProject::with("steps: {a: {command: sh a.sh}}"), TestProject::new());
+    let mut create = std::process::Command::new("python3");
+    let created = create.args(["-m", "venv", "--without-pip"]).arg(environment.path("")).status();
+    assert!(created.unwrap().success());
+    let python = &environment.list("lib")[0];
+    let source = project.path("src");
+    environment.write(&format!("lib/{python}/site-packages/own.pth"), source.to_str().unwrap());
+    std::fs::create_dir(&source).unwrap();
+    project.write("src/own.py", "V = 1");
+    project.write("a.sh", "python3 -B -c 'import own; print(\"v=%d\" % own.V)' >> $DAGMAR_OUTPUT");
+    let path = format!("{}:{}", environment.path("bin").display(), std::env::var("PATH").unwrap());
+    for arguments in [&["run", "--run-id", "r"][..], &["reproduce", "r"]] {
+        let output = project.command(arguments).env("PATH", &path).output().unwrap();
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+        project.write("src/own.py", "V = 22");
+    }
 }
 
 #[test]

@@ -45,6 +45,19 @@ fn varies_applies_to_undeclared_files() {
 }
 
 #[test]
+fn other_stdout_is_noted_and_stderr_is_not_compared() {
+    let project = TestProject::with(
+        "
+steps:
+  a: {command: 'echo $DAGMAR_RUN; echo n=1 >> $DAGMAR_OUTPUT'}
+  b: {command: 'echo $DAGMAR_RUN >&2'}
+",
+    );
+    dagmar(&project, "run --run-id r", 0);
+    assert_report(&dagmar(&project, "reproduce r", SAME), SAME, &["its stdout differs"]);
+}
+
+#[test]
 fn a_cached_step_runs_again() {
     let project = TestProject::with(
         "steps: {a: {cache: true, command: 'echo n=$(od -An -N6 -tu2 /dev/urandom) >> $DAGMAR_OUTPUT'}}",

@@ -29,6 +29,8 @@ pub struct Layout {
     /// The state directory, if it is in the project. Only the files that a step reads there count,
     /// so that a search of the project does not depend on earlier runs.
     pub state: Option<PathBuf>,
+    /// A directory around the project that is not private either, although it lies in one that is.
+    pub surroundings: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -99,7 +101,7 @@ fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -
 
 impl Layout {
     fn is_private(&self, path: &Path) -> bool {
-        let is_in_project = path.starts_with(&self.project);
+        let is_in_project = path.starts_with(self.surroundings.as_ref().unwrap_or(&self.project));
         let hides = |own: &PathBuf| !(is_in_project && self.project.starts_with(own));
         self.private.iter().any(|own| path.starts_with(own) && hides(own))
     }

@@ -162,7 +162,7 @@ fn trace(setup: &str, command: &[&str]) -> (Observed, Output) {
     // A shim in PATH would search the project for its settings.
     let output =
         tracer.env("PATH", format!("/usr/bin:/bin:{}", env::var("PATH").unwrap())).output();
-    let layout = Layout { private: vec![project.join("own")], project, state: None };
+    let layout = Layout { private: vec![project.join("own")], project, ..Layout::default() };
     (observe(&report, &layout, &FileHashes::default()), output.unwrap())
 }
 

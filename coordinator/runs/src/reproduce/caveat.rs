@@ -22,6 +22,10 @@ pub(super) enum Caveat {
     NotRestored(String),
     /// Files of the working tree that the step looked for in vain.
     NotRecorded(String),
+    /// Data outside the project that the original found, and the step did not.
+    MissingInputs(String),
+    /// The step has outputs, and printed something else than the original.
+    OtherStdout,
     /// The step failed, and the inputs of the original are unknown.
     UnknownInputs,
     ChangedInputs(String),
@@ -65,6 +69,7 @@ impl Caveat {
             | Caveat::Contaminated(_)
             | Caveat::UsedWorkingTree(_)
             | Caveat::NotRestored(_)
+            | Caveat::MissingInputs(_)
             | Caveat::UnknownInputs
             | Caveat::NoRecordedResult
             | Caveat::Outdated(_)
@@ -73,6 +78,7 @@ impl Caveat {
             Caveat::NoOutputs(evidence) => *evidence != Evidence::SameLog,
             Caveat::NotRun { has_outputs } => *has_outputs,
             Caveat::NewOutsideWrites(_)
+            | Caveat::OtherStdout
             | Caveat::NotRecorded(_)
             | Caveat::ChangedInputs(_)
             | Caveat::ChangedCredentials(_)
@@ -96,6 +102,8 @@ impl Caveat {
             Caveat::Contaminated(_) | Caveat::UsedWorkingTree(_) => "contaminated",
             Caveat::NotRestored(_) | Caveat::UnrestoredWrites(_) => "not_restored",
             Caveat::NotRecorded(_) | Caveat::UnknownInputs => "not_recorded",
+            Caveat::MissingInputs(_) => "missing_inputs",
+            Caveat::OtherStdout => "stdout",
             Caveat::ChangedInputs(_) => "changed_inputs",
             Caveat::ChangedCredentials(_) | Caveat::UncomparedCredentials(_) => "credentials",
             Caveat::Network(_) => "network",
@@ -122,10 +130,10 @@ impl fmt::Display for Caveat {
                 f.write_str("cannot be traced, so only its declared outputs were compared")
             }
             Caveat::NoOutputs(Evidence::SameLog) => {
-                f.write_str("has no outputs to compare; its log is identical")
+                f.write_str("has no outputs to compare; its stdout is identical")
             }
             Caveat::NoOutputs(Evidence::DifferentLog) => {
-                f.write_str("has no outputs to compare, and its log is not identical")
+                f.write_str("has no outputs to compare, and its stdout differs")
             }
             Caveat::NoOutputs(Evidence::UsedNetwork) => {
                 f.write_str("has no outputs to compare, and used the network")
@@ -140,6 +148,8 @@ impl fmt::Display for Caveat {
             Caveat::NotRecorded(files) => {
                 write!(f, "looked for {files}, which the original did not record")
             }
+            Caveat::MissingInputs(files) => write!(f, "needs {files}, which this machine lacks"),
+            Caveat::OtherStdout => f.write_str("its stdout differs, which is not a result"),
             Caveat::UnknownInputs => f.write_str(
                 "was not traced in the original, so files outside the snapshot are missing",
             ),

@@ -4,16 +4,19 @@
 //! must not run return instead, and [`report`](mod@report) compares the two runs afterwards.
 
 mod caveat;
+mod earlier_writes;
+mod outside;
 mod project;
 mod recording;
 mod report;
 mod results;
 
-use std::collections::BTreeSet;
+use std::path::Path;
 
 use dagmar_api::{ReproduceRequest, ReproducedCode, StartMode, StartedRun};
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::context::{FreshDirectory, Reproduction, RunContext};
+use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
@@ -21,7 +24,8 @@ use dagmar_common::record::{NodeStatus, RunRecord, Submission};
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_daemon::host_name;
 use dagmar_storage::references::References;
-use dagmar_storage::trace::{Doubt, FileHashes, FileView, LiveFiles};
+pub(crate) use earlier_writes::record_writes;
+use outside::OutsideFiles;
 use project::ProjectFiles;
 use recording::Recording;
 pub(crate) use report::report;
@@ -42,18 +46,33 @@ pub(crate) fn reproduce(
     request: ReproduceRequest,
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
-    let ReproduceRequest { request, original, run, is_id_generated, code, submitter } = request;
+    let ReproduceRequest { request, original, run, is_id_generated, code, overwrite, submitter } =
+        request;
     check_run_id(run.as_str())?;
     let archive = backend.archive_if_ended(&original)?.ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
     let recording = Recording::load(backend, archive.run_log()?)?;
     let mut reproduction =
         Reproduction { original_run_id: original.to_string(), ..Reproduction::default() };
-    let mut warnings = Vec::new();
-    let mut submission = match code {
+    match code {
         ReproducedCode::Recorded { runs_non_idempotent } => {
             reproduction.run_non_idempotent = runs_non_idempotent;
-            check_outside_files(backend, &recording, &reproduction)?;
+        }
+        ReproducedCode::Changed { .. } => reproduction.with_changes = true,
+    }
+    let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
+    if let Some(outside) = &outside {
+        // Changed code may need other inputs.
+        if !reproduction.with_changes {
+            outside.check_inputs(backend)?;
+        }
+        if !overwrite {
+            outside.check_results()?;
+        }
+    }
+    let mut warnings = Vec::new();
+    let mut submission = match code {
+        ReproducedCode::Recorded { .. } => {
             let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
             let mut submission =
                 Submission::from_record(recording.record().clone(), graph, request);
@@ -62,7 +81,6 @@ pub(crate) fn reproduce(
             submission
         }
         ReproducedCode::Changed { mut submission, recorded_inputs } => {
-            reproduction.with_changes = true;
             warnings.extend(restore_changed(
                 backend,
                 &recording,
@@ -72,6 +90,9 @@ pub(crate) fn reproduce(
             *submission
         }
     };
+    if let Some(outside) = outside {
+        warnings.extend(outside.install(backend, &mut submission.context)?);
+    }
 
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
@@ -123,6 +144,14 @@ fn restore_recorded(
         ));
     }
     files.add_inputs(recording, None)?;
+    let replaced = record.context.replaced_snapshots.iter();
+    let written: Vec<&Path> = replaced.flat_map(|it| &it.written_paths).map(Path::new).collect();
+    if !written.is_empty() {
+        files.reset(recording, written.iter().copied())?;
+        let names = list(written.into_iter().map(display_path));
+        warnings
+            .push(format!("leaving out what changed while steps of {run} were running: {names}"));
+    }
     warnings.extend(files.install(backend, recording, &graph, context)?);
     Ok(warnings)
 }
@@ -209,6 +238,9 @@ pub(crate) fn restore_for_retry(
             .push("  of kept steps that were not traced, only the artifacts are there".to_owned());
     }
     warnings.extend(files.install(backend, &recording, &graph, &mut submission.context)?);
+    if let Some(outside) = OutsideFiles::of(backend, &recording, None)? {
+        warnings.extend(outside.install(backend, &mut submission.context)?);
+    }
     Ok(warnings)
 }
 
@@ -223,45 +255,10 @@ pub fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
 
 /// Follows the blobs that the context of a reproduction or of a fresh directory names.
 pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
-    let files = context.fresh_directory.as_ref().and_then(|directory| directory.files);
-    files.into_iter().try_for_each(|root| references.tree(root))?;
+    let files = context.fresh_directory.iter().flat_map(|it| [it.files, it.outside_files]);
+    files.flatten().try_for_each(|root| references.tree(root))?;
     let results = context.reproduction.as_ref().and_then(|it| it.recorded_results);
     results.into_iter().try_for_each(|blob| references.recorded_results(blob))
-}
-
-/// Refuses a run whose steps would find a file outside the project as that run has left it: they
-/// looked at it before it was written.
-fn check_outside_files(
-    backend: &impl RunBackend,
-    recording: &Recording,
-    reproduction: &Reproduction,
-) -> Result<(), Error> {
-    let (outside, hashes) = (recording.outside_writes(), FileHashes::default());
-    let (mut written, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for step in &recording.steps {
-        let Some(trace) = &step.trace else { continue };
-        if recording.task(step).is_none_or(|task| task.replay_mode(reproduction).is_none()) {
-            let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
-                Doubt::ModifiedInput(path) => Some(path),
-                _ => None,
-            });
-            let read = trace.inputs.iter().map(|input| &input.path).chain(modified);
-            seen.extend(read.filter(|path| outside.contains_key(path) && !written.contains(path)));
-        }
-        written.extend(trace.writes.iter().map(|write| &write.path));
-    }
-    // Only the report can tell what the workers of a cluster have.
-    let Some(tree) = backend.working_tree() else { return Ok(()) };
-    let view = LiveFiles { project: tree.root(), hashes: &hashes };
-    seen.retain(|path| view.state(path).is_some_and(|state| state.hash().is_some()));
-    if seen.is_empty() {
-        return Ok(());
-    }
-    let run = &recording.record().run_id;
-    let message = format!("steps would see files that {run} wrote: {}", list(&seen));
-    Err(Error::new(Code::FilesMissing, message)
-        .with_detail("they are outside the project, and were read before they were written")
-        .with_help("move them away, then try again"))
 }
 
 fn remove_tracking(graph: &mut Graph, context: &RunContext) {

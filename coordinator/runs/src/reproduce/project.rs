@@ -61,8 +61,17 @@ impl<'a> ProjectFiles<'a> {
 
     /// Resets the files that a run has written to what they were before it.
     pub fn undo_writes(&mut self, recording: &Recording) -> Result<(), Error> {
+        self.reset(recording, recording.steps.iter().flat_map(RecordedTask::written))
+    }
+
+    /// Resets files to what they were before a run.
+    pub fn reset<'p>(
+        &mut self,
+        recording: &Recording,
+        paths: impl Iterator<Item = &'p Path>,
+    ) -> Result<(), Error> {
         let first = recording.load_snapshot(self.blobs, recording.first_snapshot())?;
-        for path in recording.steps.iter().flat_map(RecordedTask::written) {
+        for path in paths {
             match first.get(path) {
                 Some(entry) => self.insert(path, entry.kind.clone()),
                 None => _ = self.entries.remove(path),

@@ -70,13 +70,19 @@ pub(crate) fn report(
             ..Default::default()
         },
     };
-    let without_outputs = comparison.compare_steps(working_tree.as_deref())?;
-    if !without_outputs.is_empty() {
-        let [before, after] = [&old, &new].map(|side| log_checksums(runs, side, &without_outputs));
-        for path in &without_outputs {
-            let is_same = matches!((&before, &after), (Ok(a), Ok(b)) if a.get(path) == b.get(path));
-            let evidence = if is_same { Evidence::SameLog } else { Evidence::DifferentLog };
-            comparison.add(path, Caveat::NoOutputs(evidence));
+    let has_outputs = comparison.compare_steps(working_tree.as_deref())?;
+    if !has_outputs.is_empty() {
+        let [before, after] = [&old, &new].map(|side| stdout_checksums(runs, side, &has_outputs));
+        let checksums = before.ok().zip(after.ok());
+        for (path, has_outputs) in &has_outputs {
+            let is_same = checksums.as_ref().map(|(old, new)| old.get(path) == new.get(path));
+            let caveat = match (has_outputs, is_same) {
+                (true, Some(false)) => Caveat::OtherStdout,
+                (true, _) => continue,
+                (false, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
+                (false, _) => Caveat::NoOutputs(Evidence::DifferentLog),
+            };
+            comparison.add(path, caveat);
         }
     }
     Ok(comparison.finish())
@@ -94,9 +100,12 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Adds the written files and the caveats of all steps. Returns those that ran, and for which
-    /// only the logs can be compared.
-    fn compare_steps(&mut self, working_tree: Option<&Path>) -> Result<BTreeSet<Arc<str>>, Error> {
+    /// Adds the written files and the caveats of all steps. Returns those whose stdout is to be
+    /// compared, and whether each has outputs.
+    fn compare_steps(
+        &mut self,
+        working_tree: Option<&Path>,
+    ) -> Result<BTreeMap<Arc<str>, bool>, Error> {
         let (old, new) = (self.old, self.new);
         let originals: HashMap<_, _> = old.steps.iter().map(|it| (&it.node.path, it)).collect();
         let positions: HashMap<Arc<str>, usize> = self
@@ -106,9 +115,8 @@ impl<'a> Comparison<'a> {
             .map(|(index, (path, _))| (path.clone(), index))
             .collect();
         let mut audit =
-            InputAudit::new(self.blobs, [old, new], working_tree, self.settings.with_changes);
-        let (mut without_outputs, mut replayed, mut tasks) =
-            (BTreeSet::new(), Vec::new(), HashSet::new());
+            InputAudit::new(self.blobs, [old, new], working_tree, self.settings.with_changes)?;
+        let (mut printing, mut replayed, mut tasks) = (BTreeMap::new(), Vec::new(), HashSet::new());
         for step in &new.steps {
             let (path, original) = (&step.node.path, originals.get(&step.node.path).copied());
             let (Some(task), Some(&position)) = (new.task(step), positions.get(path)) else {
@@ -139,9 +147,9 @@ impl<'a> Comparison<'a> {
             if !connections.is_empty() {
                 self.add(path, Caveat::Network(list(&connections)));
             }
-            if !has_outputs && original.node.status == step.node.status {
-                if connections.is_empty() {
-                    without_outputs.insert(path.clone());
+            if original.node.status == step.node.status {
+                if has_outputs || connections.is_empty() {
+                    printing.insert(path.clone(), has_outputs);
                 } else {
                     self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
                 }
@@ -151,7 +159,7 @@ impl<'a> Comparison<'a> {
             }
         }
         self.flag_replayed(replayed)?;
-        Ok(without_outputs)
+        Ok(printing)
     }
 
     /// Compares the files that a step wrote, apart from its artifacts.
@@ -399,6 +407,9 @@ impl<'a> Comparison<'a> {
                 }
             }
         }
+        // Results from other inputs say nothing about the original.
+        let lacks_inputs =
+            self.caveats.keys().any(|(_, it)| matches!(it, Caveat::MissingInputs(_)));
         let caveats =
             self.caveats.into_iter().map(|((task, caveat), steps)| v1::ReproductionCaveat {
                 step: format_step_path(if let [step] = &steps[..] { step } else { &task }),
@@ -409,7 +420,7 @@ impl<'a> Comparison<'a> {
         report.caveats = caveats.collect();
         report.caveats.sort_by_key(|caveat| !caveat.prevents_verification);
         report.caveats.truncate(ITEMS_MAX);
-        report.set_verdict(if report.different_count > 0 {
+        report.set_verdict(if report.different_count > 0 && !lacks_inputs {
             ReproductionVerdict::Different
         } else if report.caveats.iter().any(|caveat| caveat.prevents_verification) {
             ReproductionVerdict::NotVerified
@@ -470,23 +481,20 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
     versions
 }
 
-/// The length and the checksum of stdout and of stderr. Neither depends on how the text was cut into
-/// fragments.
-type LogChecksums = [(usize, u32); 2];
-
-/// The checksums of what the last attempts of these steps have printed.
-fn log_checksums(
+/// The length and the checksum of what the last attempts of these steps have printed. Neither
+/// depends on how the text was cut into fragments. Stderr also has Dagmar's own messages.
+fn stdout_checksums(
     runs: &dyn RunAccess,
     run: &Recording,
-    steps: &BTreeSet<Arc<str>>,
-) -> Result<HashMap<Arc<str>, LogChecksums>, Error> {
-    let mut checksums = HashMap::<_, LogChecksums>::new();
+    steps: &BTreeMap<Arc<str>, bool>,
+) -> Result<HashMap<Arc<str>, (usize, u32)>, Error> {
+    let mut checksums = HashMap::<_, (usize, u32)>::new();
     for fragment in runs.logs(&run.record().run_id, LogQuery::default())? {
         let LogFragment { path, attempt, stream, bytes, .. } = fragment?;
         let is_last = run.run.steps.get(&path).is_some_and(|node| node.last_attempt() == attempt);
-        if is_last && steps.contains(&path) && !bytes.is_empty() {
-            let streams = checksums.entry(path).or_default();
-            let (length, checksum) = &mut streams[usize::from(stream == LogStream::Stderr)];
+        if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
+        {
+            let (length, checksum) = checksums.entry(path).or_default();
             (*length, *checksum) =
                 (*length + bytes.len(), crc32c::crc32c_append(*checksum, &bytes));
         }

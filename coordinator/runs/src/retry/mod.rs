@@ -40,6 +40,7 @@ pub fn retry(
     };
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
+    reproduce::record_writes(backend, &archive, &mut next.submission.context)?;
     let mut warnings = Vec::new();
     if next.submission.context.fresh_directory.is_some() {
         warnings = reproduce::restore_for_retry(

@@ -113,9 +113,14 @@ impl Trial<'_> {
             self.observe_container(miss.and_then(|miss| miss.mounted.as_ref()))
         } else {
             let state = workspaces.blobs.parent().map(canonical);
+            let private = workspaces.private_dirs();
+            // A fresh directory is nested, and has the inputs from outside the project around it.
+            let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
+            let surroundings = self.project.ancestors().find(is_top).filter(|_| self.is_in_place());
             let layout = Layout {
+                surroundings: surroundings.map(Path::to_owned),
                 project: self.project.to_owned(),
-                private: workspaces.private_dirs(),
+                private,
                 state: state.filter(|state| state.starts_with(self.project)),
             };
             let (report, hashes) = (report_path(&ended.output), workspaces.file_hashes());

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use dagmar_common::error::Error;
@@ -17,7 +17,9 @@ use dagmar_storage::trace::{
 use dagmar_storage::tree::Tree;
 
 use crate::reproduce::caveat::Caveat;
+use crate::reproduce::earlier_writes::possible_writes;
 use crate::reproduce::list;
+use crate::reproduce::outside::is_data;
 use crate::reproduce::recording::{RecordedTask, Recording, if_available};
 
 /// The start of the name of a state directory, which has Dagmar's own files.
@@ -36,6 +38,10 @@ pub(super) struct InputAudit<'a> {
     with_changes: bool,
     /// The paths that the original wrote, by the hashes that they got.
     original_writes: HashMap<Digest, Vec<&'a Path>>,
+    /// The contents in the original's snapshots that its steps may have written.
+    possible_writes: HashSet<(PathBuf, Digest)>,
+    /// The end of the path that stands for `/` around the fresh directory.
+    fresh_root: PathBuf,
     /// The paths that either run wrote.
     results: HashSet<&'a Path>,
     /// The paths that the steps so far have written.
@@ -63,6 +69,7 @@ enum Finding {
     UsedWorkingTree,
     NotRestored,
     NotRecorded,
+    Missing,
     Changed,
     ChangedCredentials,
     UncomparedCredentials,
@@ -74,7 +81,7 @@ impl<'a> InputAudit<'a> {
         [old, new]: [&'a Recording; 2],
         working_tree: Option<&'a Path>,
         with_changes: bool,
-    ) -> Self {
+    ) -> Result<Self, Error> {
         let mut original_writes = HashMap::<_, Vec<_>>::new();
         for step in &old.steps {
             let writes = step.trace.iter().flat_map(|trace| &trace.writes);
@@ -88,19 +95,21 @@ impl<'a> InputAudit<'a> {
         let results = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written).collect();
         let is_in_place = new.record().context.code_snapshot.is_none();
         let (written, snapshots, shared, checked) = Default::default();
-        InputAudit {
+        Ok(InputAudit {
             blobs,
             old,
             working_tree,
             is_in_place,
             with_changes,
             original_writes,
+            possible_writes: possible_writes(blobs, &old.record().context)?,
+            fresh_root: format!("live/{}/project", new.record().run_id).into(),
             results,
             written,
             snapshots,
             shared,
             checked,
-        }
+        })
     }
 
     /// Passes a step that kept its result. Its files count as written, since it is reported itself.
@@ -124,11 +133,14 @@ impl<'a> InputAudit<'a> {
             let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
             for input in trace.inputs.iter().chain(&shared.0) {
                 if let Some(finding) = self.examine(input, &baseline) {
-                    findings.entry(finding).or_default().insert(&input.path);
+                    findings.entry(finding).or_default().insert(input.path.clone());
+                } else if let Some(path) = self.unlinked(input).filter(|_| baseline.trace.is_none())
+                {
+                    findings.entry(Finding::NotRecorded).or_default().insert(path);
                 }
             }
             for write in trace.writes.iter().filter(|it| self.in_working_tree(&it.path).is_some()) {
-                findings.entry(Finding::UsedWorkingTree).or_default().insert(&write.path);
+                findings.entry(Finding::UsedWorkingTree).or_default().insert(write.path.clone());
             }
             caveats
                 .extend(findings.into_iter().map(|(finding, paths)| finding.caveat(list(paths))));
@@ -151,6 +163,17 @@ impl<'a> InputAudit<'a> {
                 None => Some(Finding::UncomparedCredentials),
             };
         }
+        let is_absent = *observed == Observation::State(FileState::Absent);
+        if is_absent
+            && is_data(&self.old.record().context, path)
+            && baseline.observations(path).any(|it| content_hash(it).is_some())
+        {
+            return Some(Finding::Missing);
+        }
+        let is_possible = |hash| self.possible_writes.contains(&(path.as_path().to_owned(), hash));
+        if !self.with_changes && content_hash(observed).is_some_and(is_possible) {
+            return Some(Finding::Contaminated);
+        }
         let suspicion = match self.in_working_tree(path) {
             Some((root, relative)) => self.examine_working_tree(root, relative, observed, baseline),
             None if path.is_in_project() => self.examine_project(input, baseline),
@@ -159,6 +182,16 @@ impl<'a> InputAudit<'a> {
         let is_expected = self.with_changes && path.is_in_project();
         let is_changed = !is_expected && baseline.has_observed(input) == Some(false);
         suspicion.or(is_changed.then_some(Finding::Changed))
+    }
+
+    /// The data beside the working tree that a step has looked for beside the fresh directory.
+    fn unlinked(&self, Input { path, observed }: &Input) -> Option<TracedPath> {
+        if *observed != Observation::State(FileState::Absent) {
+            return None;
+        }
+        let root = path.as_path().ancestors().find(|it| it.ends_with(&self.fresh_root))?;
+        let meant = TracedPath::new(Path::new("/").join(path.as_path().strip_prefix(root).ok()?));
+        (is_data(&self.old.record().context, &meant) && meant.as_path().exists()).then_some(meant)
     }
 
     /// Without a trace of the original, only the snapshot shows what the step may find.
@@ -323,6 +356,7 @@ impl Finding {
             Finding::UsedWorkingTree => Caveat::UsedWorkingTree(paths),
             Finding::NotRestored => Caveat::NotRestored(paths),
             Finding::NotRecorded => Caveat::NotRecorded(paths),
+            Finding::Missing => Caveat::MissingInputs(paths),
             Finding::Changed => Caveat::ChangedInputs(paths),
             Finding::ChangedCredentials => Caveat::ChangedCredentials(paths),
             Finding::UncomparedCredentials => Caveat::UncomparedCredentials(paths),

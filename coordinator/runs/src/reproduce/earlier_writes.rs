@@ -1,0 +1,100 @@
+//! The snapshot of a retry or a resume has what earlier attempts wrote, next to the user's edits.
+//! Only the times of the files tell them apart.
+
+use std::collections::HashSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use dagmar_common::context::RunContext;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::AttemptStatus;
+use dagmar_daemon::clock;
+use dagmar_storage::BlobSource;
+use dagmar_storage::tree::{Entry, Tree};
+
+use super::project::is_same;
+use super::recording::if_available;
+use crate::RunBackend;
+use crate::archive::Archive;
+use crate::steps::for_each_step;
+
+/// How far the times of files can be behind the clock.
+const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
+
+/// How much the recorded end of an attempt can be too early.
+const ROUNDING: Duration = Duration::from_millis(2);
+
+/// The limit of the paths that are recorded for one snapshot.
+const PATHS_BYTES_MAX: usize = 16 << 10;
+
+/// Records in the context of a retry which files of its new snapshot the run itself has written.
+pub(crate) fn record_writes(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    next: &mut RunContext,
+) -> Result<(), Error> {
+    let (before, after) = (archive.manifest.record.context.snapshot(), next.snapshot());
+    let replaced = next.replaced_snapshots.last_mut();
+    let replaced = replaced.filter(|it| before != after && before.is_some() && !it.has_all_writes);
+    let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else { return Ok(()) };
+    let (mut periods, mut has_all) = (Vec::new(), true);
+    for_each_step(archive.run_log()?.entries, |step| {
+        for attempt in step.attempts.iter().filter(|_| step.frame_count == 0) {
+            has_all &= attempt.status != AttemptStatus::Lost;
+            let start = clock::system(attempt.started_at);
+            periods.push(start - FILE_CLOCK_LAG..=start + attempt.duration.as_std() + ROUNDING);
+        }
+        Ok(())
+    })?;
+    let mut bytes = 0;
+    for entry in changed_entries(backend, before, after)? {
+        let times = change_times(&tree.root().join(&entry.path));
+        if !times.iter().any(|time| periods.iter().any(|period| period.contains(time))) {
+            continue;
+        }
+        bytes += entry.path.as_os_str().len();
+        match entry.path.to_str().filter(|_| bytes <= PATHS_BYTES_MAX) {
+            Some(path) => replaced.written_paths.push(path.to_owned()),
+            None => has_all = false,
+        }
+    }
+    replaced.has_all_writes = has_all;
+    Ok(())
+}
+
+/// The contents in later snapshots of a run that may be the work of its steps or of the user.
+pub(super) fn possible_writes(
+    blobs: &dyn BlobSource,
+    context: &RunContext,
+) -> Result<HashSet<(PathBuf, Digest)>, Error> {
+    let (replaced, mut writes) = (&context.replaced_snapshots, HashSet::new());
+    for (index, before) in replaced.iter().enumerate().filter(|(_, it)| !it.has_all_writes) {
+        let after = replaced.get(index + 1).map_or(context.snapshot(), |it| it.snapshot);
+        let changed = changed_entries(blobs, before.snapshot, after)?.into_iter();
+        writes.extend(changed.filter_map(|it| Some((it.path.to_path_buf(), it.content()?.hash))));
+    }
+    Ok(writes)
+}
+
+/// The entries of `after` that are new or differ.
+fn changed_entries(
+    blobs: &dyn BlobSource,
+    before: Option<Digest>,
+    after: Option<Digest>,
+) -> Result<Vec<Entry>, Error> {
+    let load = |root: Option<Digest>| {
+        root.map_or(Ok(Tree::default()), |root| if_available(Tree::load_root(blobs, root)))
+    };
+    let (before, mut entries) = (load(before)?, load(after)?.into_entries());
+    entries.retain(|new| !before.get(&new.path).is_some_and(|old| is_same(&old.kind, &new.kind)));
+    Ok(entries)
+}
+
+/// When the content and the status of a file last changed. `mv` and `cp -p` set only the second.
+fn change_times(path: &Path) -> Vec<SystemTime> {
+    let Ok(metadata) = path.symlink_metadata() else { return Vec::new() };
+    let status = Duration::new(metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
+    metadata.modified().into_iter().chain(SystemTime::UNIX_EPOCH.checked_add(status)).collect()
+}

@@ -1,0 +1,283 @@
+//! The files that traced steps used, and that no snapshot has: those outside the project, and
+//! credentials.
+//!
+//! A trace does not say whether a step named a file by an absolute or a relative path. So an
+//! outside file has two places: its recorded path, and the same position beside the working tree.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::context::{Reproduction, RunContext};
+use dagmar_common::data::{FileContent, FileLocation, display_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::ReplayMode;
+use dagmar_common::ids::Digest;
+use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, TracedPath};
+use dagmar_storage::tree::{Entry, EntryKind, Tree};
+
+use super::list;
+use super::recording::{Recording, if_available};
+use crate::recorded_inputs::PathOwner;
+use crate::{RunBackend, blobs};
+
+/// Directories of installed software.
+const SOFTWARE_DIRS: [&str; 5] = ["bin", "lib", "lib64", "libexec", "ssl"];
+const SOFTWARE_EXTENSIONS: [&str; 3] = ["py", "pyc", "so"];
+
+pub(super) struct OutsideFiles<'a> {
+    recording: &'a Recording,
+    /// Canonical.
+    working_tree: PathBuf,
+    /// What steps found before the run wrote it.
+    inputs: BTreeMap<TracedPath, FileState>,
+    /// Those that an untraced step may have written first, and would write again.
+    possible_results: HashSet<TracedPath>,
+    /// The paths that steps looked at before the run wrote them.
+    overwritten_inputs: BTreeSet<TracedPath>,
+    /// The files that steps wrote, with their last hashes.
+    results: BTreeMap<&'a TracedPath, Digest>,
+    /// The inputs that are data, and whose content the catalog has.
+    stored: HashSet<Digest>,
+    hashes: FileHashes,
+}
+
+impl<'a> OutsideFiles<'a> {
+    /// Those of the steps that may run. None on a cluster: only the report can tell what its
+    /// workers have.
+    pub fn of(
+        backend: &impl RunBackend,
+        recording: &'a Recording,
+        reproduction: Option<&Reproduction>,
+    ) -> Result<Option<Self>, Error> {
+        let root = backend.working_tree().and_then(|tree| tree.root().canonicalize().ok());
+        let Some(working_tree) = root else { return Ok(None) };
+        let (inputs, possible_results, overwritten_inputs, results, stored, hashes) =
+            Default::default();
+        let mut files = OutsideFiles {
+            recording,
+            working_tree,
+            inputs,
+            possible_results,
+            overwritten_inputs,
+            results,
+            stored,
+            hashes,
+        };
+        let (all_writes, mut written) = (recording.outside_writes(), HashSet::new());
+        let (mut visited, mut follows_untraced) = (HashSet::new(), false);
+        for step in &recording.steps {
+            follows_untraced |= step.complete_trace().is_none();
+            let Some(trace) = &step.trace else { continue };
+            let mode = recording.task(step).zip(reproduction);
+            let mode = mode.and_then(|(task, reproduction)| task.replay_mode(reproduction));
+            if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
+                let mut shared = Vec::new();
+                if visited.insert(trace.shared_inputs) {
+                    shared = if_available(trace.load_shared_inputs(backend))?.0;
+                }
+                for Input { path, observed } in trace.inputs.iter().chain(&shared) {
+                    let state = match observed {
+                        Observation::State(FileState::Absent) => continue,
+                        Observation::State(state) => state.clone(),
+                        Observation::Listing(_) => FileState::Directory,
+                        _ => continue,
+                    };
+                    let is_credential = matches!(state, FileState::Credential(_));
+                    if (is_credential || !path.is_in_project()) && !written.contains(path) {
+                        let is_new = files.inputs.insert(path.clone(), state).is_none();
+                        files
+                            .possible_results
+                            .extend((is_new && follows_untraced).then(|| path.clone()));
+                    }
+                }
+                let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
+                    Doubt::ModifiedInput(path) => Some(path),
+                    _ => None,
+                });
+                let read = trace.inputs.iter().map(|input| &input.path).chain(modified);
+                let read = read.filter(|it| all_writes.contains_key(it) && !written.contains(it));
+                files.overwritten_inputs.extend(read.cloned());
+                let writes = trace.writes.iter();
+                files
+                    .results
+                    .extend(writes.filter_map(|it| Some((&it.path, *all_writes.get(&it.path)?))));
+            }
+            written.extend(trace.writes.iter().map(|write| &write.path));
+        }
+        let data: Vec<Digest> = files.data().map(|(_, content)| content.hash).collect();
+        let absent = blobs::missing(backend, &data)?;
+        files.stored = data.into_iter().filter(|hash| !absent.contains(hash)).collect();
+        Ok(Some(files))
+    }
+
+    /// Refuses a run whose steps would find a file as that run has left it, or would lack one.
+    pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
+        let (recording, record) = (self.recording, self.recording.record());
+        let run = &record.run_id;
+        let seen = self.overwritten_inputs.iter().flat_map(|path| self.places(path));
+        let seen = names(seen.filter(|place| place.is_file()));
+        if !seen.is_empty() {
+            let message = format!("steps would see files that {run} wrote: {seen}");
+            return Err(Error::new(Code::FilesMissing, message)
+                .with_detail("they are outside the project, and were read before they were written")
+                .with_help("move them away, then try again"));
+        }
+
+        let missing = self.data().filter(|(path, content)| {
+            let is_restored = self.stored.contains(&content.hash) && self.beside(path).is_some();
+            !is_restored
+                && !self.possible_results.contains(*path)
+                && !self.places(path).any(|place| place.exists())
+        });
+        let mut missing: Vec<String> =
+            missing.map(|(path, it)| self.describe(path, it.hash)).collect();
+        if record.context.code_snapshot.is_none() {
+            let snapshot = recording.load_snapshot(backend, recording.last_snapshot())?;
+            let credentials = self
+                .inputs
+                .keys()
+                .filter(|it| it.is_in_project() && !self.possible_results.contains(*it));
+            let absent = credentials.map(|path| path.as_path()).filter(|path| {
+                snapshot.get(path).is_none() && !self.working_tree.join(path).exists()
+            });
+            missing.extend(absent.map(display_path));
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!("inputs of {run} are missing: {}", list(missing));
+        Err(Error::new(Code::FilesMissing, message)
+            .with_detail("Dagmar never writes credentials, or files outside the project")
+            .with_help("put the files at these paths, then try again"))
+    }
+
+    /// Refuses a run whose steps would replace the only copies of its results.
+    pub fn check_results(&self) -> Result<(), Error> {
+        let record = self.recording.record();
+        let results = self.results.iter().filter(|(path, _)| is_data(&record.context, path));
+        let intact = names(results.flat_map(|(path, hash)| {
+            self.places(path).filter(move |place| self.has(place, *hash))
+        }));
+        if intact.is_empty() {
+            return Ok(());
+        }
+        let message = format!("steps would overwrite results of {}: {intact}", record.run_id);
+        Err(Error::new(Code::FilesMissing, message)
+            .with_detail("they are outside the project, so they cannot be restored")
+            .with_help("move them away, or pass --overwrite"))
+    }
+
+    /// Makes relative paths that leave the fresh directory of a run, if it has one, lead to the
+    /// recorded files. Returns a warning.
+    pub fn install(
+        &self,
+        backend: &impl RunBackend,
+        context: &mut RunContext,
+    ) -> Result<Option<String>, Error> {
+        let Some(directory) = &mut context.fresh_directory else { return Ok(None) };
+        let (mut restored, mut absent) = (BTreeMap::new(), Vec::new());
+        for (path, content) in self.data().filter(|(_, it)| self.stored.contains(&it.hash)) {
+            if let Some(place) = self.beside(path).filter(|it| !self.has(it, content.hash)) {
+                if !path.as_path().exists() {
+                    absent.push(self.describe(path, content.hash));
+                }
+                restored.insert(place, content);
+            }
+        }
+        // Each link is as high up as the project and the restored files allow.
+        let restored_paths = restored.keys().chain([&self.working_tree]);
+        let taken: HashSet<&Path> = restored_paths.flat_map(|path| path.ancestors()).collect();
+        let used = self.inputs.keys().chain(self.results.keys().copied());
+        let links = used.filter_map(|path| {
+            let place = self.beside(path)?;
+            let link = place.ancestors().take_while(|it| !taken.contains(it)).last()?;
+            let text = link.strip_prefix("/").ok()?.to_str()?;
+            link.exists().then(|| text.to_owned())
+        });
+        directory.outside_links = Vec::from_iter(links.collect::<BTreeSet<_>>());
+
+        let entries = restored.into_iter().filter_map(|(place, content)| {
+            let path = place.strip_prefix("/").ok()?.to_owned();
+            Some(Entry { path: path.into(), kind: EntryKind::File(content) })
+        });
+        let entries: Vec<Entry> = entries.collect();
+        if !entries.is_empty() {
+            let tree = Tree::new(entries)?;
+            backend.store_blobs(&mut |sink| {
+                let stored = tree.clone().store_listing(sink);
+                stored.map(|stored| directory.outside_files = Some(stored.reference.root))
+            })?;
+        }
+        let absent = list(absent);
+        Ok((!absent.is_empty()).then(|| {
+            format!("steps find the stored copies of these files only by relative paths: {absent}")
+        }))
+    }
+
+    /// The inputs that are data, as the catalog would have them.
+    fn data(&self) -> impl Iterator<Item = (&TracedPath, FileContent)> {
+        self.inputs.iter().filter_map(|(path, state)| match *state {
+            FileState::File { hash, size, is_executable }
+                if is_data(&self.recording.record().context, path) =>
+            {
+                Some((
+                    path,
+                    FileContent { hash, size, is_executable, location: FileLocation::Blob },
+                ))
+            }
+            _ => None,
+        })
+    }
+
+    /// Names an input, with its stored copy if there is one.
+    fn describe(&self, path: &TracedPath, hash: Digest) -> String {
+        if self.stored.contains(&hash) {
+            format!("{path} (stored as catalog/{hash} in the state directory)")
+        } else {
+            path.to_string()
+        }
+    }
+
+    fn places(&self, path: &TracedPath) -> impl Iterator<Item = PathBuf> + use<> {
+        self.beside(path).into_iter().chain([path.as_path().to_owned()])
+    }
+
+    /// Where the relative path from the original's project to a file leads from the working tree.
+    /// None if that path would pass through `/`.
+    fn beside(&self, path: &TracedPath) -> Option<PathBuf> {
+        let context = &self.recording.record().context;
+        let (levels, rest) = relative_path(context, path.as_path())?;
+        let base = self.working_tree.ancestors().nth(levels)?;
+        let place = base.join(rest);
+        let is_near = Path::new(&context.project_directory).ancestors().nth(levels + 1).is_some();
+        (is_near && context.code_snapshot.is_none() && !place.starts_with(&self.working_tree))
+            .then_some(place)
+    }
+
+    fn has(&self, place: &Path, hash: Digest) -> bool {
+        self.hashes.state(place).is_ok_and(|(state, _)| state.hash() == Some(hash))
+    }
+}
+
+/// Whether an outside file is the user's data, which another machine needs too. Software, and the
+/// settings and caches of tools in hidden directories, differ between machines.
+pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
+    let path = path.as_path();
+    let is_of_tool = |name: &std::ffi::OsStr| {
+        name.as_encoded_bytes().starts_with(b".") || SOFTWARE_DIRS.iter().any(|dir| name == *dir)
+    };
+    PathOwner::of(path) == PathOwner::External
+        && !relative_path(context, path).map_or(path, |(_, rest)| rest).iter().any(is_of_tool)
+        && !path.extension().is_some_and(|it| SOFTWARE_EXTENSIONS.iter().any(|known| it == *known))
+}
+
+/// The way from the project of a run to an absolute path: how many levels up, and then down.
+fn relative_path<'p>(context: &RunContext, path: &'p Path) -> Option<(usize, &'p Path)> {
+    let bases = Path::new(&context.project_directory).ancestors().enumerate();
+    let mut bases = bases.filter(|(_, base)| base.is_absolute());
+    bases.find_map(|(levels, base)| Some((levels, path.strip_prefix(base).ok()?)))
+}
+
+fn names(paths: impl Iterator<Item = PathBuf>) -> String {
+    list(paths.map(|path| display_path(&path)).collect::<BTreeSet<_>>())
+}

@@ -1,0 +1,73 @@
+//! Makes Python import the project's packages from a fresh directory, although `pip install -e` or
+//! `PYTHONPATH` point to the working tree.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+pub(crate) const VARIABLE: &str = "PYTHONPATH";
+
+/// The search path for steps that run in `directory`; None if the inherited one will do.
+pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsString> {
+    let working_tree = working_tree.canonicalize().ok()?;
+    let counterpart = |path: &Path| {
+        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let relative = resolved.strip_prefix(&working_tree).ok().filter(|_| path.is_absolute())?;
+        Some(directory.join(relative).components().collect::<PathBuf>()).filter(|it| it.is_dir())
+    };
+    let inherited = paths_in(VARIABLE);
+    let mut paths: Vec<PathBuf> =
+        inherited.iter().map(|path| counterpart(path).unwrap_or_else(|| path.clone())).collect();
+    paths.extend(editable_dirs().iter().filter_map(|path| counterpart(path)));
+    env::join_paths(&paths).ok().filter(|_| paths != inherited)
+}
+
+/// The source directories of the editable packages of the first Python in `PATH`.
+fn editable_dirs() -> Vec<PathBuf> {
+    let programs = paths_in("PATH").into_iter().find(|dir| dir.join("python3").exists());
+    let libraries = programs.into_iter().flat_map(|dir| entries(&dir.with_file_name("lib")));
+    let files = libraries.flat_map(|python| entries(&python.join("site-packages")));
+    let mut dirs = Vec::new();
+    for file in files {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        let text = || fs::read_to_string(&file).unwrap_or_default();
+        if name.ends_with(".pth") {
+            dirs.extend(text().lines().map(|line| PathBuf::from(line.trim_end())));
+        } else if name.starts_with("__editable__") && name.ends_with("_finder.py") {
+            dirs.extend(mapped_dirs(&text()));
+        }
+    }
+    dirs
+}
+
+/// The directories that have the packages in a finder of setuptools, whose line is
+/// `MAPPING = {'name': '/path/name'}`.
+fn mapped_dirs(finder: &str) -> Vec<PathBuf> {
+    let line = finder.lines().find(|line| line.starts_with("MAPPING")).unwrap_or_default();
+    let texts: Vec<&str> = line.split('\'').skip(1).step_by(2).collect();
+    let pairs = texts.chunks_exact(2).filter(|pair| Path::new(pair[1]).ends_with(pair[0]));
+    pairs.filter_map(|pair| Some(Path::new(pair[1]).parent()?.to_owned())).collect()
+}
+
+fn paths_in(variable: &str) -> Vec<PathBuf> {
+    let value = env::var_os(variable).filter(|value| !value.is_empty());
+    value.map(|value| env::split_paths(&value).collect()).unwrap_or_default()
+}
+
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finder_names_the_directories_of_its_packages() {
+        let finder = "import sys\nMAPPING: dict[str, str] = {'a': '/p/src/a', 'b': '/p/renamed'}\n";
+        assert_eq!(mapped_dirs(finder), [Path::new("/p/src")]);
+    }
+}
