@@ -20,6 +20,8 @@ pub fn archive(
     mut run_log: RunLog,
     lost_output: Option<String>,
 ) -> Result<CompletedRun, Error> {
+    // Without its logs and its catalog, the record would refer to nothing.
+    fs::metadata(live.dir()).map_err(|error| Error::storage("read", live.dir(), &error))?;
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());

@@ -139,7 +139,7 @@ fn the_snapshot_of_a_local_attempt_is_sent_to_the_cluster() {
 #[test]
 fn a_bundle_lacks_the_salt_even_if_a_step_has_read_it() {
     let project = TestProject::with(
-        "steps: {a: {trace: true, command: 'grep -rq absent .dagmar/results; :'}}",
+        "steps: {a: {trace: true, command: 'grep -rq absent .dagmar/results || true'}}",
     );
     for run in ["first", "r"] {
         assert_success(project.dagmar(&["run", "--run-id", run]));

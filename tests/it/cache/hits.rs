@@ -136,6 +136,7 @@ steps:
 ",
     );
     let plan = || project.dagmar(&["run", "--dry-run"]).out;
+    std::fs::create_dir(project.path("data")).unwrap();
     project.write("data/a", "1");
     project.write("data/b", "2");
     assert_eq!(project.dagmar(&["run"]).code, Some(0));

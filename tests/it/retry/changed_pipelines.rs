@@ -145,7 +145,7 @@ fn what_a_failed_step_did_to_an_artifact_is_undone_for_its_retry() {
 
 #[test]
 fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
-    let project = TestProject::with(SORTED);
+    let project = TestProject::with(&format!("trace: true{SORTED}"));
     project.write("t", "a\n");
     run_expecting(&project, "run --run-id r --isolated", 1);
     project.write("t", "mine\n");

@@ -124,7 +124,10 @@ fn a_module_that_a_step_has_written_is_imported_from_disk() {
         let project = project(&format!("steps:\n  {steps}\n"));
         let run = project.dagmar(&["run", "--run-id", "r"]);
         assert_eq!(run.code, Some(0), "{run:?}");
-        assert_eq!(log(&project, "use"), "new\n", "{steps}");
+        let log = log(&project, "use");
+        assert!(log.lines().any(|line| line == "new"), "{steps}\n{log}");
+        let is_certain = steps.contains("trace") || steps.contains("steps.write");
+        assert_eq!(log.contains("may have generated"), !is_certain, "{steps}\n{log}");
     }
 }
 
