@@ -72,20 +72,27 @@ pub struct FollowOptions {
     pub has_output: bool,
     /// The result on stdout: a line, or the run log.
     pub format: OutputFormat,
+    /// Whether the result is printed at all.
+    pub has_result: bool,
 }
 
 impl FollowOptions {
     pub fn from_flags(flags: VerbosityArguments, format: OutputFormat) -> Self {
-        FollowOptions { verbosity: Verbosity::from_flags(flags), has_output: false, format }
+        FollowOptions { format, ..FollowOptions::new(Verbosity::from_flags(flags)) }
     }
 
     pub fn new(verbosity: Verbosity) -> Self {
-        FollowOptions { verbosity, has_output: false, format: OutputFormat::Table }
+        FollowOptions {
+            verbosity,
+            has_output: false,
+            format: OutputFormat::Table,
+            has_result: true,
+        }
     }
 
     /// Prints nothing, not even the ID of the run.
     pub fn silent() -> Self {
-        FollowOptions { format: OutputFormat::Json, ..FollowOptions::new(Verbosity::Quiet) }
+        FollowOptions { has_result: false, ..FollowOptions::new(Verbosity::Quiet) }
     }
 
     /// The start mode that these options require.
@@ -306,6 +313,7 @@ fn report_end(
     let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
     let printed = match options.format {
+        _ if !options.has_result => Ok(()),
         OutputFormat::Table if is_quiet => print_line(run),
         OutputFormat::Table => print_line(progress::end_line(&summary, &session.out)),
         OutputFormat::Json if is_quiet => Ok(()),
@@ -316,7 +324,7 @@ fn report_end(
     };
     if !is_quiet {
         let (mut failures, mut unstored) = (Failures::default(), UnstoredFiles::default());
-        let mut cache = CacheReport::default();
+        let mut cache = CacheReport::of(&summary);
         if summary.counts.failed > 0 || !ran_in_place || may_use_cache {
             for entry in session.service.run_log(run)?.entries {
                 let entry = entry?;

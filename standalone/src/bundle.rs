@@ -33,7 +33,7 @@ use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::backend::not_found;
-use crate::hash_only_files::{HashOnlyFiles, Omission, Omissions};
+use crate::hash_only_files::{HashOnlyFiles, Omission, Omissions, StoredInputs};
 use crate::live_directory::{self, RunPresence};
 use crate::{Project, StandaloneBackend, archiving, download};
 
@@ -47,7 +47,7 @@ const TAR_MAGIC_OFFSET: u64 = 257;
 /// The files that a bundle has besides the run log and the logs of steps.
 #[derive(Clone, Debug)]
 pub struct BundledFiles {
-    /// The total size of the files that the run has recorded only by hash.
+    /// The total size of the large files and the traced inputs.
     pub input_bytes_max: u64,
     /// Traced inputs outside the project are included only at or below these paths.
     pub external: Vec<PathBuf>,
@@ -128,13 +128,19 @@ fn write(
         let mut uses = BlobUses::collect(store, |references| {
             generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
         })?;
-        let omissions =
+        let (included, omissions) =
             append_inputs(&mut tar, store, project, &generations, &mut uses, files, target)?;
         if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
             let count = display::format_count(missing, "file");
             let mut lines = vec![format!("the export is missing {count} of {run}")];
             lines.extend(lost_results(newest, store, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
+        }
+        if let Some(names) = list_paths(&included) {
+            let notice = format!(
+                "the export includes inputs that are ignored by git or outside the project: {names}"
+            );
+            directory.notices.info(notice);
         }
         if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
             directory.notices.warn(warning);
@@ -151,7 +157,8 @@ fn write(
 }
 
 /// Appends the files that a run has recorded only by hash, and removes the credential files of its
-/// snapshots from `uses`.
+/// snapshots and the omitted inputs from `uses`. Also returns the included inputs that no snapshot
+/// lists.
 fn append_inputs(
     tar: &mut Builder<impl Write>,
     store: &BlobStore,
@@ -160,7 +167,7 @@ fn append_inputs(
     uses: &mut BlobUses,
     options: &BundledFiles,
     target: &Path,
-) -> Result<Omissions, Error> {
+) -> Result<(BTreeSet<PathBuf>, Omissions), Error> {
     // Traces have paths without links. One that no longer exists may have come with an import.
     let resolve =
         |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| project.root().join(path));
@@ -178,6 +185,7 @@ fn append_inputs(
     }
     // Steps that run in copies get the credential files that git tracks.
     let (mut credentials, mut public) = (HashSet::new(), HashSet::new());
+    let mut listed = HashSet::new();
     for root in roots {
         let snapshot = match code_snapshot::load(store, root) {
             // It is reported with the other missing blobs.
@@ -186,6 +194,7 @@ fn append_inputs(
         };
         inputs.add_snapshot(&snapshot);
         for (path, content) in snapshot.files() {
+            listed.insert(path.to_owned());
             if has_credential_name(path) {
                 credentials.insert(content.hash);
                 inputs.omissions.add(Omission::Private, path);
@@ -198,11 +207,21 @@ fn append_inputs(
 
     let stored: HashSet<Digest> = uses.contents().collect();
     let is_secret = |path: &Path| exclusions.iter().any(|it| it.is_private(path));
-    inputs.collect(
-        options.input_bytes_max,
+    let others = BlobUses::collect(store, |references| {
+        references.skip_input_files();
+        generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
+    })?;
+    let only_inputs = &stored - &others.contents().collect::<HashSet<Digest>>();
+    let mut remaining_bytes = options.input_bytes_max;
+    let StoredInputs { mut included, omitted } =
+        inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
+    uses.remove_files(&omitted);
+    let omissions = inputs.collect(
+        remaining_bytes,
         |hash| stored.contains(&hash),
         is_secret,
         |file, opened| {
+            included.insert(file.path.clone());
             let name = Path::new(BLOBS).join(file.hash.to_string());
             let appended = tar.append_data(&mut header(file.size), name, (&opened).take(file.size));
             // The file was hashed before it was copied.
@@ -210,7 +229,9 @@ fn append_inputs(
             let copied = copied.map_err(|error| Error::storage("write", target, &error))?;
             if copied == file.hash { Ok(()) } else { Err(changed_while_stored(&file.path)) }
         },
-    )
+    )?;
+    included.retain(|path| !listed.contains(path));
+    Ok((included, omissions))
 }
 
 /// The files in copies of the project that are credentials only by their content. They cannot be

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_storage::credential_files::{is_credential, is_private_state};
+use dagmar_storage::credential_files::{has_password, is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, Trace};
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{BlobStore, hash, regular_file};
@@ -65,6 +65,12 @@ pub struct HashOnlyFile {
     pub hash: Digest,
 }
 
+#[derive(Default)]
+pub struct StoredInputs {
+    pub included: BTreeSet<PathBuf>,
+    pub omitted: HashSet<Digest>,
+}
+
 pub struct HashOnlyFiles<'a> {
     root: &'a Path,
     store: &'a BlobStore,
@@ -112,6 +118,10 @@ impl<'a> HashOnlyFiles<'a> {
 
     fn add_input(&mut self, Input { path, observed }: &Input) {
         let path = path.as_path();
+        // Nobody expects a repository in a bundle.
+        if path.iter().any(|name| name == ".git") {
+            return;
+        }
         let (hash, size) = match observed {
             Observation::State(FileState::File { hash, size: size @ 1.., .. }) => (*hash, *size),
             // A trace does not have the size of a module.
@@ -127,6 +137,36 @@ impl<'a> HashOnlyFiles<'a> {
             _ => return,
         };
         self.files.insert(HashOnlyFile { size, path: path.to_owned(), hash });
+    }
+
+    /// Selects among the inputs whose contents the traces have `stored`, and charges them to
+    /// `remaining_bytes`. [`Self::collect`] then ignores all of them.
+    pub fn select_stored(
+        &mut self,
+        stored: &HashSet<Digest>,
+        remaining_bytes: &mut u64,
+        is_secret: impl Fn(&Path) -> bool,
+    ) -> StoredInputs {
+        let (files, others): (BTreeSet<_>, _) = std::mem::take(&mut self.files)
+            .into_iter()
+            .partition(|file| file.path.is_relative() && stored.contains(&file.hash));
+        self.files = others;
+        let (mut selection, mut taken) = (StoredInputs::default(), HashSet::new());
+        for HashOnlyFile { size, path, hash } in files {
+            let size = if taken.contains(&hash) { 0 } else { size };
+            let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
+            if is_private || size > *remaining_bytes {
+                let reason = if is_private { Omission::Private } else { Omission::TooLarge };
+                self.omissions.add(reason, &path);
+                selection.omitted.insert(hash);
+            } else {
+                *remaining_bytes -= size;
+                taken.insert(hash);
+                selection.included.insert(path);
+            }
+        }
+        selection.omitted.retain(|hash| !taken.contains(hash));
+        selection
     }
 
     /// Passes each available content to `take` once, up to `bytes_max` in total, and returns what
@@ -182,7 +222,9 @@ impl<'a> HashOnlyFiles<'a> {
 
     /// The trace of an imported run may claim anything about a file.
     fn is_private(&self, path: &Path) -> bool {
-        is_private_state(path) || is_credential(self.root, path)
+        is_private_state(path)
+            || is_credential(self.root, path)
+            || has_password(&self.root.join(path))
     }
 
     /// Returns the content with its size: from the store if the run was imported with it.

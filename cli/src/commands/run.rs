@@ -166,7 +166,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     follow::to_end(
         &session,
         started,
-        FollowOptions { verbosity, has_output, format: arguments.output },
+        FollowOptions { verbosity, has_output, format: arguments.output, has_result: true },
     )
 }
 

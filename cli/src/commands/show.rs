@@ -110,7 +110,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let mut steps = StepTable::new(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let (mut filter, mut attempts) = (target.filter(), Vec::new());
-    let mut environment_blob = None;
+    let (context, mut environment_blob, mut step_code) = (&run_log.record.context, None, None);
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = &entry
@@ -118,6 +118,9 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
             {
                 attempts = runs::attempts(node, screen);
                 environment_blob = HostEnvironment::named_in(&node.outputs);
+                let attempt = target.attempt.map_or(node.attempts.last(), |it| node.attempt(it));
+                step_code = attempt
+                    .and_then(|it| node.code_identity(context, &context.code_identities, it));
             }
             failures.push(&entry);
             metrics.push(&entry);
@@ -129,7 +132,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
 
     let origin = Origin {
         parameters: &run_log.record.initial_parameters,
-        code: &run_log.record.context.code_identities,
+        code: step_code.map_or(&context.code_identities[..], std::slice::from_ref),
         submitter: run_log.record.context.submitter.as_ref(),
     };
     let mut lines = runs::header(&summary, &origin, screen);

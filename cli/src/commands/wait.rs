@@ -33,8 +33,12 @@ pub struct WaitArguments {
 pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
     let deadline = arguments.timeout.map(|timeout| Instant::now() + timeout.as_std());
     let verbosity = Verbosity::from_flags(arguments.verbosity);
-    let follow_options =
-        FollowOptions { verbosity, has_output: arguments.logs, format: arguments.output };
+    let follow_options = FollowOptions {
+        verbosity,
+        has_output: arguments.logs,
+        format: arguments.output,
+        has_result: true,
+    };
     // Resolve all names first, so that a typo is not reported only after a long wait.
     let runs = arguments.runs.iter().map(|run| session.resolve_run("wait", run));
     let runs = runs.collect::<Result<Vec<_>, _>>()?;

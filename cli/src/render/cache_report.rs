@@ -3,8 +3,9 @@
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::shell_quote;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunSummary};
 use dagmar_common::step_path::format_step_reference;
+use dagmar_common::time::WallTime;
 use dagmar_storage::trace::Trace;
 
 use super::map_items::item_wildcard_name;
@@ -15,6 +16,8 @@ const STEPS_MAX: usize = 10;
 
 #[derive(Debug, Default)]
 pub struct CacheReport {
+    /// The start of a retry. Earlier attempts belong to steps that kept their results.
+    retried_at: Option<WallTime>,
     total: Lookups,
     /// The steps inside maps and loops, by names such as `each[*].fit`.
     repeated: Vec<(String, Lookups)>,
@@ -40,6 +43,11 @@ struct NotStored {
 }
 
 impl CacheReport {
+    pub fn of(summary: &RunSummary) -> Self {
+        let retried_at = summary.first_submitted_at.map(|_| summary.submitted_at);
+        CacheReport { retried_at, ..CacheReport::default() }
+    }
+
     pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
             RunLogEntry::Node(node) => self.add(node, &node.path, 1),
@@ -55,7 +63,11 @@ impl CacheReport {
 
     fn add(&mut self, node: &NodeRecord, path: &str, count: u64) {
         // A result from `--use-cached` has no attempt, and involved no lookup.
-        let status = CacheStatus::find(&node.outputs).filter(|_| !node.attempts.is_empty());
+        let is_new = node
+            .attempts
+            .last()
+            .is_some_and(|attempt| self.retried_at.is_none_or(|at| attempt.started_at >= at));
+        let status = CacheStatus::find(&node.outputs).filter(|_| is_new);
         let Some(status) = status else { return };
         self.total.add(&status, count);
         let wildcard = item_wildcard_name(path);

@@ -38,8 +38,8 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
 fn notes(plan: &RunPlan) -> impl Iterator<Item = String> {
     let untraced = (plan.untraced_task_count > 0 && !plan.changed_files.is_empty()).then(|| {
         format!(
-            "note: {} without a trace may have read these files; use `retry --step NAME` to rerun \
-             a step, or `trace: true` to detect this",
+            "note: {} without a trace may have read these files; `trace: true` detects this. To rerun \
+             a step, pass `--step NAME` to `retry`, or `run` without `--use-cached`",
             format_count(plan.untraced_task_count, "kept step")
         )
     });

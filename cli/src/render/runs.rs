@@ -309,11 +309,10 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     )];
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {
-            lines.push(format!(
-                "  {}  {}",
-                padded(name, 10),
-                truncate(&value, screen.width.saturating_sub(14))
-            ));
+            // No other table has the changed files.
+            let width = if name == "code" { usize::MAX } else { screen.width.saturating_sub(14) };
+            let value = truncate(&value, width);
+            lines.push(format!("  {}  {value}", padded(name, 10)));
         }
     };
     field("reason", escaped(&summary.reason));
@@ -358,13 +357,18 @@ impl Origin<'_> {
     /// The commit, and whether the files differed from it.
     fn code(&self) -> String {
         let known = self.code.iter().filter(|code| !code.identifier.is_empty());
-        let mut texts: Vec<String> = known
-            .map(|code| match code.message.as_str() {
-                "" => format!("{:.12}", code.identifier),
-                message => format!("{:.12}, {}", code.identifier, escaped(message)),
-            })
-            .collect();
-        texts.dedup();
+        let mut known: Vec<&CodeIdentity> = known.collect();
+        known.dedup_by(|a, b| a.identifier == b.identifier && a.message == b.message);
+        let mut texts = Vec::new();
+        for (index, code) in known.iter().enumerate() {
+            let is_same_commit = index > 0 && known[index - 1].identifier == code.identifier;
+            texts.push(match (is_same_commit, code.message.as_str()) {
+                (true, "") => "no changes".to_owned(),
+                (true, message) => escaped(message),
+                (false, "") => format!("{:.12}", code.identifier),
+                (false, message) => format!("{:.12}, {}", code.identifier, escaped(message)),
+            });
+        }
         texts.join("; then ")
     }
 }

@@ -1,6 +1,7 @@
-//! External secret providers: commands, plugins and AWS Secrets Manager.
+//! Secret providers: dotenv files, commands, plugins and AWS Secrets Manager.
 
 mod aws;
+pub mod dotenv;
 
 use std::process::Command;
 

@@ -1,5 +1,6 @@
 //! Well-known credential files, which are uploaded with a project only if git tracks them.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -11,7 +12,7 @@ const CREDENTIALS: [&str; 11] = [
     "{.env,.env[._~-]*,*.env,.envrc}",
     "{.netrc,_netrc,.pgpass,.pg_service.conf,.my.cnf,.htpasswd,.git-credentials}",
     "{.npmrc,.pypirc,.dockercfg,.s3cfg,.boto,.databrickscfg,.terraformrc,.vault-token}",
-    "{.aws,.azure,.gnupg,.kube,.ssh,.config/gcloud,.config/gh,kubeconfig}",
+    "{.aws,.azure,.gnupg,.kube,.ssh,.config/gcloud,.config/gh,kubeconfig,.secrets}",
     "{.docker/config.json,.dvc/config.local,.streamlit/secrets.toml,.cargo/credentials*}",
     "{.huggingface/token,.cache/huggingface/*token*,kaggle.json}",
     "id_{rsa,dsa,ecdsa,ed25519}*",
@@ -20,6 +21,35 @@ const CREDENTIALS: [&str; 11] = [
     "*.{p12,pfx,ppk,jks}",
     "*.{tfstate,tfstate.backup}",
 ];
+/// Names that only count for files: a directory with such a name may be a package.
+const CREDENTIAL_FILES: [&str; 3] = [
+    "{secret,secrets,.secrets,credentials,*[._-]secrets,*[._-]credentials}.\
+     {yaml,yml,json,toml,ini,cfg,conf,properties}",
+    "{credentials,credentials.csv,credentials.txt,secrets.txt}",
+    "{token.json,token.pickle,profiles.yml,*.key}",
+];
+/// The extensions of the files that are searched for a password.
+const CONFIGURATION_EXTENSIONS: [&str; 9] =
+    ["yaml", "yml", "json", "toml", "ini", "cfg", "conf", "cnf", "properties"];
+/// The last words of the keys whose values are credentials.
+const PASSWORD_KEYS: [&str; 14] = [
+    "password",
+    "passwd",
+    "passphrase",
+    "secret",
+    "apikey",
+    "api_key",
+    "access_key",
+    "account_key",
+    "private_key",
+    "secret_key",
+    "access_token",
+    "api_token",
+    "auth_token",
+    "refresh_token",
+];
+/// Other keys that end with `token` may be those of a tokenizer, whose values are short.
+const TOKEN_BYTES_MIN: usize = 16;
 /// Exceptions to [`CREDENTIALS`]: templates and public keys.
 const PUBLIC: [&str; 2] = ["*.{example,sample,template,dist,pub}", "{example,sample}.env"];
 /// Larger files are not searched for a key or a token.
@@ -28,15 +58,20 @@ pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 /// Whether the path `relative`, inside the project at `root`, is a credential file by its name, by
 /// its directory or by its content.
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
-    has_credential_name(relative) || has_key_or_token(&root.join(relative))
+    let location = root.join(relative);
+    // A directory counts if every file in it does.
+    has_credential_name(relative)
+        && (!location.is_dir() || has_credential_name(&relative.join("file")))
+        || read_small(&location).is_some_and(|text| is_credential_text(&text))
 }
 
 /// Whether a path is that of a credential file by its name or by its directory.
 pub fn has_credential_name(path: &Path) -> bool {
-    static SETS: LazyLock<[GlobSet; 2]> =
-        LazyLock::new(|| [&CREDENTIALS[..], &PUBLIC].map(glob_set));
-    let [credentials, public] = &*SETS;
-    path.ancestors().any(|path| credentials.is_match(path)) && !public.is_match(path)
+    static SETS: LazyLock<[GlobSet; 3]> =
+        LazyLock::new(|| [&CREDENTIALS[..], &CREDENTIAL_FILES, &PUBLIC].map(glob_set));
+    let [credentials, files, public] = &*SETS;
+    (files.is_match(path) || path.ancestors().any(|path| credentials.is_match(path)))
+        && !public.is_match(path)
 }
 
 /// Whether a path belongs to a state directory, which has the salt and the data of other runs, or to
@@ -57,12 +92,83 @@ fn glob_set(patterns: &[&str]) -> GlobSet {
     GlobSet::new(globs).expect("the patterns are valid")
 }
 
-fn has_key_or_token(path: &Path) -> bool {
+fn read_small(path: &Path) -> Option<String> {
     let is_small = |found: fs::Metadata| found.is_file() && found.len() <= SEARCHED_BYTES_MAX;
-    if !fs::symlink_metadata(path).is_ok_and(is_small) {
-        return false;
+    fs::symlink_metadata(path).is_ok_and(is_small).then(|| fs::read_to_string(path).ok())?
+}
+
+/// Whether a file is a small configuration file with a password. This is a guess, so it never
+/// keeps a file out of a snapshot.
+pub fn has_password(path: &Path) -> bool {
+    is_configuration(path) && read_small(path).is_some_and(|text| is_password_text(path, &text))
+}
+
+/// [`has_password`] for a file with this content.
+pub fn is_password_text(path: &Path, text: &str) -> bool {
+    is_configuration(path)
+        && text.len() as u64 <= SEARCHED_BYTES_MAX
+        && text.lines().any(|line| assigns_password(line) || has_url_with_password(line))
+}
+
+fn is_configuration(path: &Path) -> bool {
+    let is_known = |found: &OsStr| {
+        CONFIGURATION_EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known))
+    };
+    path.extension().is_some_and(is_known)
+}
+
+fn assigns_password(line: &str) -> bool {
+    line.match_indices([':', '=']).any(|(at, _)| {
+        let before = line[..at].trim_end().trim_end_matches(['"', '\'']);
+        let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+        let key = snake_case(&before[before.trim_end_matches(is_in_key).len()..]);
+        let ends_with = |word: &str| {
+            key.strip_suffix(word).is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
+        };
+        let bytes_min = if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with) {
+            1
+        } else if ends_with("token") {
+            TOKEN_BYTES_MIN
+        } else {
+            return false;
+        };
+        let rest = line[at + 1..].trim_start();
+        // In JSON only a string can be a password: a vocabulary maps these words to numbers.
+        if line[..at].ends_with('"') && !rest.starts_with('"') {
+            return false;
+        }
+        let rest = rest.trim_start_matches(['"', '\'']);
+        let value = rest.split(['"', '\'', ',', '}', ' ']).next().unwrap_or_default();
+        value.len() >= bytes_min && is_literal(value)
+    })
+}
+
+/// `apiKey`, `API_KEY` and `api-key` become `api_key`.
+fn snake_case(key: &str) -> String {
+    let (mut words, mut follows_lowercase) = (String::new(), false);
+    for character in key.chars() {
+        if follows_lowercase && character.is_ascii_uppercase() {
+            words.push('_');
+        }
+        follows_lowercase = character.is_ascii_lowercase();
+        words.push(if character == '-' { '_' } else { character.to_ascii_lowercase() });
     }
-    fs::read_to_string(path).is_ok_and(|text| is_credential_text(&text))
+    words
+}
+
+fn has_url_with_password(line: &str) -> bool {
+    line.split("://").skip(1).any(|rest| {
+        let authority = rest.split(['/', ' ', '"', '\'']).next().unwrap_or_default();
+        let user = authority.rsplit_once('@').and_then(|(user, _)| user.split_once(':'));
+        user.is_some_and(|(_, password)| is_literal(password))
+    })
+}
+
+/// False for placeholders, collections, YAML tags, comments and switches.
+fn is_literal(value: &str) -> bool {
+    let keywords = ["", "~", "null", "none", "true", "false", "???"];
+    !value.starts_with(['$', '{', '[', '<', '%', '!', '#'])
+        && !keywords.iter().any(|keyword| value.eq_ignore_ascii_case(keyword))
 }
 
 /// Whether a text contains a PEM private key, possibly inside JSON, or is a Dagmar token.
@@ -78,6 +184,47 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+
+    #[test]
+    fn common_names_count_for_files_but_not_for_code() {
+        let scratch = TempDir::new().unwrap();
+        fs::create_dir(scratch.path().join("credentials")).unwrap();
+        let private = "config/secrets.yaml profiles.yml token.json tls.key db-credentials.toml \
+                       a/credentials .secrets/any.bin";
+        for path in private.split_whitespace() {
+            assert!(is_credential(scratch.path(), Path::new(path)), "{path}");
+        }
+        for path in "credentials credentials/a.py credentials.py tokenizer.json".split(' ') {
+            assert!(!is_credential(scratch.path(), Path::new(path)), "{path}");
+        }
+    }
+
+    #[test]
+    fn only_literal_passwords_in_configuration_files_count() {
+        for text in [
+            "db:\n  password: hunter2",
+            r#"{"user":"a","apiKey":"k1"}"#,
+            "DB_PASSWORD = 'x'",
+            "hf_token: hf_0123456789abcdef",
+            "url: postgres://etl:hunter2@db/sales",
+        ] {
+            assert!(is_password_text(Path::new("db.yaml"), text), "{text}");
+            assert!(!is_password_text(Path::new("db.py"), text), "{text}");
+        }
+        for text in [
+            "password: ${X}",
+            r#"password: "{{ env_var('X') }}""#,
+            r#"{"password": "", "token": null, "secret": 12}"#,
+            "secret:\n  name: x",
+            "secrets: [KEY]",
+            "tokenizer: bert\nmax_tokens: 5\neos_token: EOS",
+            r#"pad_token: "[PAD]""#,
+            "url: postgres://etl:${X}@db:5432/sales",
+            "url: http://host:80/a@b",
+        ] {
+            assert!(!is_password_text(Path::new("db.yaml"), text), "{text}");
+        }
+    }
 
     #[test]
     fn credentials_are_recognized_at_any_depth() {

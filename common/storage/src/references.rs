@@ -70,6 +70,7 @@ pub struct References<'a> {
     followed_values: HashSet<Digest>,
     followed_traces: HashSet<Digest>,
     hash_only: Option<HashOnly>,
+    follows_input_files: bool,
 }
 
 /// Files that snapshots and traces record only by hash. A blob with such a hash need not exist, but
@@ -100,7 +101,13 @@ impl<'a> References<'a> {
             followed_values: HashSet::new(),
             followed_traces: HashSet::new(),
             hash_only: None,
+            follows_input_files: true,
         }
+    }
+
+    /// Leaves out the inputs that traces have stored.
+    pub fn skip_input_files(&mut self) {
+        self.follows_input_files = false;
     }
 
     /// Starts to collect the files that are recorded only by hash. They are never visited.
@@ -187,7 +194,7 @@ impl<'a> References<'a> {
             trace
                 .written_files
                 .into_iter()
-                .chain(trace.input_files)
+                .chain(trace.input_files.filter(|_| self.follows_input_files))
                 .try_for_each(|it| self.tree(it))
         }))
     }

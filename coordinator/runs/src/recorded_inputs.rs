@@ -54,6 +54,8 @@ impl PathOwner {
         if names.any(|name| PACKAGE_DIRS.iter().any(|dir| name == *dir)) {
             let inner = names.as_path().to_owned();
             return match names.next().map(|name| name.to_string_lossy()) {
+                // Python reads these whenever it starts.
+                Some(top) if top.ends_with(".pth") => PathOwner::Python,
                 Some(top) if !top.ends_with("-info") => {
                     PathOwner::Package { name: package_of_module(&top), inner }
                 }
@@ -218,6 +220,7 @@ mod tests {
             ),
             ("/e/site-packages/numpy.libs/x.so", package("numpy", "numpy.libs/x.so")),
             ("/e/site-packages/six-1.0.dist-info/METADATA", PathOwner::PackageIndex),
+            ("/e/site-packages/my.pth", PathOwner::Python),
             ("/e/site-packages", PathOwner::PackageIndex),
             ("/usr/lib/python3.12/os.py", PathOwner::Python),
             (".venv/bin/python", PathOwner::Python),

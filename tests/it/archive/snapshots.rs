@@ -170,3 +170,32 @@ fn a_trace_lacks_a_secret_that_the_step_took_for_a_path() {
         assert_not_stored(&project.path(".dagmar"), &["canary"]);
     }
 }
+
+#[test]
+fn ignored_inputs_are_listed_and_limited_and_their_passwords_are_not_stored() {
+    let project = TestProject::with("steps: {a: {trace: true, command: 'cat local/* | wc -c'}}");
+    fs::create_dir(project.path("local")).expect("the directory is writable");
+    project.write(".gitignore", "local\n*.tar\n");
+    project.write("local/raw", "ignored-content");
+    project.write("local/db.yaml", "password: canary\n");
+    project.write("local/token.json", "[\"canary\"]");
+    assert_success(project.dagmar(&["run", "--run-id", "r"]));
+    assert_not_stored(&project.path(".dagmar"), &["canary"]);
+
+    let private = "may contain credentials: local/db.yaml, local/token.json";
+    assert_exit(project.dagmar(&["export", "r"]), 0, &["the project: local/raw", private]);
+    assert!(bundle_has(&project, "ignored-content") && !bundle_has(&project, "canary"));
+    let limited = project.dagmar(&["export", "r", "--max-input-size", "1B"]);
+    assert_exit(limited, 0, &["over the size limit: local/raw"]);
+    assert!(!bundle_has(&project, "ignored-content"));
+}
+
+#[test]
+fn a_snapshot_lacks_a_file_into_which_an_earlier_run_wrote_a_secret() {
+    let project =
+        TestProject::with("steps: {a: {secrets: [TOKEN], command: 'echo t=$TOKEN > cfg.txt'}}");
+    project.write("cfg.txt", "t=canary\n");
+    assert_success(run_with(&project, "TOKEN", "canary"));
+    assert_not_stored(&project.path(".dagmar"), &["canary"]);
+    assert_exit(project.dagmar(&["export", "r"]), 0, &["cfg.txt (credentials)"]);
+}

@@ -22,8 +22,7 @@ const EXPECTED_OUTPUT: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
 fn check(project: &TestProject, arguments: &[&str], expected: &str) {
     let output = run_with_input(project.command(&[&["shell"], arguments].concat()), SHELL_INPUT);
     assert_eq!(output.code, Some(0), "{output:?}");
-    // The name of the session follows.
-    assert!(output.out.starts_with(expected), "{output:?}");
+    assert!(output.out.starts_with(expected) && !output.out.contains("run_id"), "{output:?}");
 }
 
 #[test]

@@ -124,7 +124,10 @@ steps:
         target.project.write("pipeline.yaml", &fixed);
         for command in ["retry r --dry-run", "retry r", "retry r --step order"] {
             let refused = dagmar(target, command, 1).err;
-            assert_contains(&refused, &["would rerun pay", "depends on order", "--step pay"]);
+            assert_contains(
+                &refused,
+                &["would rerun pay", "depends on order (order: command changed)", "--step pay"],
+            );
         }
         let retried = dagmar(target, "retry r --keep-successful", 0).err;
         assert_contains(&retried, &["pay keeps its result: not idempotent"]);

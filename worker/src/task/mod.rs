@@ -1,6 +1,5 @@
 //! The interface of tasks: their environment, parameters and outputs.
 
-mod dotenv;
 pub mod environment;
 pub mod exported_variables;
 pub mod output_error;

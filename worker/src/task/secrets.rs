@@ -10,12 +10,11 @@ use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::value::Value;
 use dagmar_daemon::subprocess::OUTPUT_BYTES_MAX;
-use dagmar_integrations::secrets::trim_line_end;
+use dagmar_integrations::secrets::{dotenv, trim_line_end};
 use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::PackedStrings;
 use serde_json::Value as Json;
 
-use super::dotenv;
 use super::secret_cache::SecretCache;
 use crate::{run_as, untrusted_files};
 

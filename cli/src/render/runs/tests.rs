@@ -155,3 +155,13 @@ fn a_long_run_id_leaves_space_for_the_state() {
     assert!(lines[1].contains('…') && lines[1].contains("failed"), "{}", lines[1]);
     assert!(lines[0].contains("PIPELINE"), "{}", lines[0]);
 }
+
+#[test]
+fn the_header_names_a_commit_once_and_all_of_its_changes() {
+    let clean = dagmar_fixtures::code_identity();
+    let message = format!("changes in {}", "a.py, ".repeat(100));
+    let code = [clean.clone(), CodeIdentity { message: message.clone(), ..clean }];
+    let origin = Origin { code: &code, ..Origin::default() };
+    let lines = header(&summary("r", RunStatus::Failed), &origin, &Screen::plain());
+    assert!(lines.contains(&format!("  code        ff60e7fa379c; then {message}")), "{lines:?}");
+}

@@ -4,6 +4,7 @@
 
 mod limits;
 mod listing;
+mod secret_values;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ use dagmar_storage::{hash, regular_file};
 pub use limits::SnapshotLimits;
 use limits::{FILES_VARIABLE, HASHED_SIZE_VARIABLE, SIZE_VARIABLE};
 use listing::{Exceeded, Listing, has_vanished};
+use secret_values::SecretValues;
 
 use crate::ProjectDir;
 use crate::code_changes::DeclaredOutputs;
@@ -89,11 +91,24 @@ fn take(
     let (checkout, exclusions) = (Checkout::open(root), Exclusions::of(project, graph, context));
     let files = list(root, checkout.as_ref(), &exclusions, limits, gaps)?;
     let is_complete = gaps.unexpected.is_empty();
+    let secrets = SecretValues::of(root, graph);
+    let has_secret = |path: &Path| {
+        checkout.as_ref().is_none_or(|checkout| !checkout.tracked.contains(path))
+            && path != Path::new(&context.pipeline_file)
+            && secrets.occur_in(&root.join(path), limits.file_bytes)
+    };
     let mut written = None;
     // From here until the run has started, `rm` and garbage collection wait.
     let uploaded = service.upload(&|_| {}, &mut |sink| {
         let memo = HashMemo::new(&project.state().join(MEMO_DIR), root);
-        let writer = SnapshotWriter { root, files: &files, limits, listed_at, memo };
+        let writer = SnapshotWriter {
+            root,
+            files: &files,
+            limits,
+            listed_at,
+            memo,
+            has_secret: &has_secret,
+        };
         writer.write(sink).map(|result| written = Some(result))
     });
     if let Err(error) = uploaded {
@@ -233,6 +248,8 @@ struct SnapshotWriter<'a> {
     /// No later than the metadata of `files` was read.
     listed_at: SystemTime,
     memo: HashMemo,
+    /// Whether a step may have written a secret of the pipeline into a file.
+    has_secret: &'a dyn Fn(&Path) -> bool,
 }
 
 impl SnapshotWriter<'_> {
@@ -270,7 +287,12 @@ impl SnapshotWriter<'_> {
             // The content of a remembered file has been searched before.
             let is_credential = match hash {
                 Some(_) => has_credential_name(&path),
-                None => is_credential(self.root, &path),
+                None => {
+                    is_credential(self.root, &path)
+                        || metadata.is_file()
+                            && metadata.len() <= self.limits.file_bytes
+                            && (self.has_secret)(&path)
+                }
             };
             if is_credential {
                 skipped.credentials.push(path);

@@ -48,8 +48,10 @@ impl Fixture {
         let memo = HashMemo::new(&self.project.state().join(MEMO_DIR), root);
         // All files count as settled.
         let listed_at = SystemTime::now() + Duration::from_secs(60);
-        let (writer, mut written) =
-            (SnapshotWriter { root, files: &files, limits, listed_at, memo }, None);
+        let (writer, mut written) = (
+            SnapshotWriter { root, files: &files, limits, listed_at, memo, has_secret: &|_| false },
+            None,
+        );
         let mut write = |sink: &mut dyn BlobSink| writer.write(sink).map(|it| written = Some(it));
         upload::into_store(&self.store, &|_| {}, &mut write).unwrap();
         let (stored, skipped) = written.unwrap();

@@ -128,6 +128,31 @@ impl GraphChanges {
         reasons.find(|reasons| !reasons.is_empty()).cloned().unwrap_or_default()
     }
 
+    /// Follows the dependencies in `reasons` to a step that has changed itself.
+    pub(super) fn root_cause(
+        &self,
+        path: &str,
+        reasons: &[PlanReason],
+    ) -> Option<(String, Vec<PlanReason>)> {
+        // A dependency is a sibling of the step, or of the enclosing step whose reasons these are.
+        let path = wildcard_path(path);
+        let holder = self_and_ancestors(&path)
+            .find(|it| self.reasons.get(*it).is_some_and(|own| own == reasons))?;
+        let section = holder.rfind('.').map_or("", |dot| &holder[..=dot]);
+        let upstream = |reasons: &[PlanReason]| {
+            reasons.iter().find_map(|reason| match reason {
+                PlanReason::DependsOn(step) => Some(format!("{section}{step}")),
+                _ => None,
+            })
+        };
+        let chain = std::iter::successors(upstream(reasons), |it| upstream(&self.reasons_for(it)));
+        let mut causes = chain.take(self.reasons.len()).map(|step| {
+            let reasons = self.own_reasons(&step);
+            (step, reasons)
+        });
+        causes.find(|(_, reasons)| !reasons.is_empty())
+    }
+
     /// Why the step at a dot path runs again, if the cause lies in the step itself.
     pub(super) fn own_reasons(&self, path: &str) -> Vec<PlanReason> {
         let reasons = self.reasons.get(&wildcard_path(path)).into_iter();

@@ -97,6 +97,8 @@ pub struct RetryPlan {
 pub struct OutdatedStep {
     pub path: Arc<str>,
     pub reasons: Vec<PlanReason>,
+    /// The upstream step that has changed, and how, if the step itself has not.
+    pub root_cause: Option<(String, Vec<PlanReason>)>,
 }
 
 /// An output that refers to the catalog.
@@ -252,7 +254,8 @@ impl RerunSet {
             if reasons.is_empty() {
                 reasons.push(PlanReason::DependsOnRerun);
             }
-            Some(OutdatedStep { path: path.clone(), reasons })
+            let root_cause = changes.root_cause(path, &reasons);
+            Some(OutdatedStep { path: path.clone(), reasons, root_cause })
         })
     }
 

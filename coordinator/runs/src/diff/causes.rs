@@ -22,7 +22,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, CauseKind, Relevance};
 use dagmar_storage::BlobSource;
-use dagmar_storage::credential_files::is_credential_text;
+use dagmar_storage::credential_files::{is_credential_text, is_password_text};
 use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
@@ -321,8 +321,11 @@ impl<'a> Search<'a> {
             self.keyed_parameters(blame, step, &parts)?;
         }
         let explained = self.causes.explanations > before;
+        let has_new_packages = !package_versions(&environments, Some(step.reads)).is_empty();
         for part in &parts {
             match part {
+                // The packages say how the virtual environment differs.
+                KeyPart::Definition(name) if has_new_packages && name == "python" => {}
                 KeyPart::Secret(name) => self.causes.changed(blame, CauseKind::Secret, name),
                 KeyPart::Variable(name) => {
                     let blame = if explained { candidate } else { blame };
@@ -688,7 +691,10 @@ impl<'a> Search<'a> {
                     _ => None,
                 };
             }
-            is_credential = texts.iter().flatten().any(|text| is_credential_text(text));
+            is_credential = texts
+                .iter()
+                .flatten()
+                .any(|text| is_credential_text(text) || is_password_text(path.as_path(), text));
         }
         if is_credential {
             self.causes.changed(blame, CauseKind::CredentialFile, name);

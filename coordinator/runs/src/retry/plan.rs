@@ -240,12 +240,17 @@ pub fn lost_results(
         .collect()
 }
 
-pub(super) fn outdated_error(run: &RunId, OutdatedStep { path, reasons }: &OutdatedStep) -> Error {
+pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
+    let OutdatedStep { path, reasons, root_cause } = step;
+    let mut reasons = PlanReason::join(reasons);
+    if let Some((step, causes)) = root_cause {
+        reasons += &format!(" ({}: {})", format_step_path(step), PlanReason::join(causes));
+    }
     let path = format_step_path(path);
     let message = format!("retrying {run} would rerun {path}, which must not run twice");
     Error::new(Code::NothingToRetry, message)
         .with_detail("the step has `idempotent: false`, and has succeeded")
-        .with_detail(format!("its result is out of date: {}", sanitize(&PlanReason::join(reasons))))
+        .with_detail(format!("its result is out of date: {}", sanitize(&reasons)))
         .with_help(format!("add --step {} to rerun it anyway", shell_quote(&path)))
         .with_help("add --keep-successful to keep its result")
 }

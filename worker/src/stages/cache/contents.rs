@@ -12,7 +12,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::SecretSource;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::OutputValue;
-use dagmar_storage::credential_files::{is_credential, is_private_state};
+use dagmar_storage::credential_files::{has_password, is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
 use dagmar_storage::tree::{self, Tree};
 use dagmar_supervisor::masks::Masks;
@@ -72,10 +72,21 @@ impl<'a> SecretFiles<'a> {
     pub fn protect(&self, path: &TracedPath, state: &mut FileState, is_written: bool) {
         let limit = if path.is_in_project() { FILE_BYTES_MAX } else { GUESSABLE_BYTES_MAX };
         if let FileState::File { hash, size, .. } = *state
-            && self.contains(path, is_written || size <= limit)
+            && (self.contains(path, is_written || size <= limit)
+                || !is_written && self.is_ignored_with_password(path))
         {
             *state = FileState::Credential(self.trial.salt.hash(&hash.0));
         }
+    }
+
+    /// Whether an input has a password, and only its trace would bring it into the catalog.
+    fn is_ignored_with_password(&self, path: &TracedPath) -> bool {
+        let trial = self.trial;
+        trial.is_in_place()
+            && path.is_in_project()
+            && run_as::impersonate(|| has_password(&trial.project.join(path.as_path())))
+            && trial.snapshot().get(path.as_path()).is_none()
+            && !lock(&trial.run.written).contains(path)
     }
 
     fn contains(&self, path: &TracedPath, searches_content: bool) -> bool {

@@ -1,0 +1,58 @@
+//! Finds the files into which an earlier run has written a secret.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::path::Path;
+use std::{env, fs};
+
+use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_integrations::secrets::dotenv;
+use dagmar_storage::regular_file;
+
+/// Shorter values are not masked either.
+const VALUE_BYTES_MIN: usize = 4;
+
+/// The secrets of a pipeline that can be read without calling a provider.
+pub struct SecretValues(BTreeSet<String>);
+
+impl SecretValues {
+    pub fn of(root: &Path, graph: &Graph) -> Self {
+        let mut secrets = Vec::new();
+        for secret in graph.tasks.iter().flat_map(|task| task.secrets.all()) {
+            if !secrets.contains(&secret) {
+                secrets.push(secret);
+            }
+        }
+        let values = secrets.into_iter().filter_map(|(source, name)| look_up(root, source, name));
+        let values = values.map(|value| value.trim().to_owned());
+        SecretValues(values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect())
+    }
+
+    /// Whether a value occurs in the first `bytes_max` bytes of a file.
+    pub fn occur_in(&self, path: &Path, bytes_max: u64) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        let mut bytes = Vec::new();
+        // The snapshot reports a file that is unreadable.
+        let _ = regular_file::open(path).and_then(|it| it.take(bytes_max).read_to_end(&mut bytes));
+        let text = String::from_utf8_lossy(&bytes);
+        self.0.iter().any(|value| text.contains(value.as_str()))
+    }
+}
+
+fn look_up(root: &Path, source: &SecretSource, name: &str) -> Option<String> {
+    // Reading a pipe would take the secret away from the step.
+    let read = |path: &Path| path.is_file().then(|| fs::read_to_string(path).ok()).flatten();
+    match source {
+        SecretSource::Environment { prefix, suffix } => {
+            env::var(format!("{prefix}{name}{suffix}")).ok()
+        }
+        SecretSource::Dotenv { file } => {
+            let text = read(&root.join(file))?;
+            dotenv::parse(&text, &|name| env::var(name).ok()).remove(name)?.ok()
+        }
+        SecretSource::Files { folder } if !folder.is_empty() => read(&root.join(folder).join(name)),
+        _ => None,
+    }
+}
