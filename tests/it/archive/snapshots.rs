@@ -185,7 +185,7 @@ fn ignored_inputs_are_listed_and_limited_and_their_passwords_are_not_stored() {
     let private = "may contain credentials: local/db.yaml, local/token.json";
     assert_exit(project.dagmar(&["export", "r"]), 0, &["the project: local/raw", private]);
     assert!(bundle_has(&project, "ignored-content") && !bundle_has(&project, "canary"));
-    let limited = project.dagmar(&["export", "r", "--max-input-size", "1B"]);
+    let limited = project.dagmar(&["export", "r", "--max-input-size", "0"]);
     assert_exit(limited, 0, &["over the size limit: local/raw"]);
     assert!(!bundle_has(&project, "ignored-content"));
 }
