@@ -145,7 +145,7 @@ fn write(
         if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
             directory.notices.warn(warning);
         }
-        if let Some(names) = list_paths(&files_with_keys(store, &generations)) {
+        if let Some(names) = list_paths(files_with_keys(store, &generations)) {
             directory.notices.warn(format!(
                 "the export contains private keys or tokens that git tracks: {names}\n  \
                  --no-files    leaves out all files"
