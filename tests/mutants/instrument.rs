@@ -64,6 +64,14 @@ fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::
             write_if_changed(&to.join(&*path), &bytes)?;
         }
     }
+    // The file of a module that has since become a directory would no longer compile.
+    for entry in WalkDir::new(to).into_iter().filter_entry(is_source) {
+        let entry = entry?;
+        let original = from.join(entry.path().strip_prefix(to).unwrap_or(entry.path()));
+        if entry.file_type().is_file() && !original.exists() {
+            fs::remove_file(entry.path())?;
+        }
+    }
     Ok(())
 }
 
