@@ -31,7 +31,7 @@ steps:
     cache: true
     command: '{TOKEN}; sort -u raw.txt > clean.txt; echo cleaned'
     catalog: {{put: [clean.txt]}}
-  tell: {{needs: [clean], command: 'cat clean.txt; echo $token', catalog: {{get: [clean.txt]}}}}
+  show: {{needs: [clean], command: 'cat clean.txt; echo $token', catalog: {{get: [clean.txt]}}}}
 "
     )
 }
@@ -41,15 +41,15 @@ fn a_step_runs_again_only_after_a_change() {
     let project = TestProject::with(&steps());
     let (mut executes, plan) = (executes(&project), || project.dagmar(&["run", "--dry-run"]).out);
     project.write("raw.txt", "b\na\nb\n");
-    assert_eq!(plan(), "clean  runs: no earlier run has a result for this step\ntell   runs\n");
+    assert_eq!(plan(), "clean  runs: no earlier run has a result for this step\nshow   runs\n");
     assert!(executes(&[]));
     project.remove("clean.txt");
-    assert_eq!(plan(), "clean  keeps its result\ntell   runs\n");
+    assert_eq!(plan(), "clean  keeps its result\nshow   runs\n");
     assert!(!executes(&[]));
     assert!(project.dagmar(&["logs", "r2/clean"]).out.contains("cleaned\n"));
 
     project.write("raw.txt", "c\n");
-    assert_eq!(plan(), "clean  runs: raw.txt changed\ntell   runs\n");
+    assert_eq!(plan(), "clean  runs: raw.txt changed\nshow   runs\n");
     assert!(executes(&[]) && executes(&["-p", "n=2"]));
     let why = project.dagmar(&["why", "--cache", "r4/clean"]).out;
     assert!(why.contains("r3/clean") && why.contains("parameter n changed"), "{why}");
@@ -70,7 +70,7 @@ fn a_result_stays_while_a_run_names_its_trace() {
 
 #[test]
 fn a_plan_follows_cache_hits_down_the_graph() {
-    let steps = steps().replace("tell: {", "tell: {cache: true, ");
+    let steps = steps().replace("show: {", "show: {cache: true, ");
     let project = TestProject::with(&steps);
     for text in ["a\n", "b\nc\n"] {
         project.write("raw.txt", text);
@@ -78,13 +78,13 @@ fn a_plan_follows_cache_hits_down_the_graph() {
     }
     let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "a\n");
-    assert_eq!(plan(), "clean  keeps its result\ntell   keeps its result\n", "those of the first");
+    assert_eq!(plan(), "clean  keeps its result\nshow   keeps its result\n", "those of the first");
     project.write("raw.txt", "new\n");
-    assert!(plan().contains("tell   unknown: "), "{}", plan());
+    assert!(plan().contains("show   unknown: "), "{}", plan());
     project.write("raw.txt", "b\nc\n");
     project.remove("clean.txt");
     project.write("pipeline.yaml", &steps.replace("cat clean", "sort clean"));
-    assert_eq!(plan(), "clean  keeps its result\ntell   runs: the step's `command` changed\n");
+    assert_eq!(plan(), "clean  keeps its result\nshow   runs: the step's `command` changed\n");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn check_cluster(settings: ClusterSettings) {
         cluster.project.write("raw.txt", raw);
         let run = cluster.dagmar(&["run", "--run-id", name]);
         assert_eq!(run.code, Some(0), "{}", run.err);
-        cluster.dagmar(&["logs", &format!("{name}/tell")]).out
+        cluster.dagmar(&["logs", &format!("{name}/show")]).out
     };
     let first = run(&cluster, "r1", "b\na\n");
     assert!(first.starts_with("a\nb\nt") && run(&cluster, "r2", "c\n").starts_with("c\nt"));

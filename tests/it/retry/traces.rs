@@ -55,7 +55,7 @@ steps:
     iterate_on: names
     iterate_as: name
     branch: {steps: {read: {trace: true, command: 'echo text=$(cat $name.csv) >> $DAGMAR_OUTPUT'}}}
-  tell: {needs: [each], command: 'echo $text'}
+  show: {needs: [each], command: 'echo $text'}
 ";
     in_each_mode(pipeline, |project, dagmar| {
         ["a", "b", "c"].iter().for_each(|name| project.write(&format!("{name}.csv"), name));
@@ -64,11 +64,11 @@ steps:
         let expected = [
             "changed: b.csv",
             "each[*].read keeps 2 results, runs for 1 item: b.csv changed",
-            "tell runs: depends on a step that runs again",
+            "show runs: depends on a step that runs again",
         ];
         assert_eq!(plan(dagmar, ""), expected);
         dagmar("retry r", 0);
-        assert_eq!(dagmar("logs r/tell:2", 0).out, "[\"a\", \"new\", \"c\"]\n");
+        assert_eq!(dagmar("logs r/show:2", 0).out, "[\"a\", \"new\", \"c\"]\n");
         assert!(dagmar("retry r", 1).err.contains("nothing has changed since"));
     });
 }

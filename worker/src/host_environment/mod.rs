@@ -37,7 +37,7 @@ pub enum EnvironmentSource {
     Reported { is_container: bool },
 }
 
-/// The surroundings in which a source is described.
+/// The context in which a source is described.
 #[derive(Clone, Copy)]
 pub struct StepLocation<'a> {
     /// The project, or the step's copy of it.

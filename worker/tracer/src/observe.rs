@@ -30,7 +30,7 @@ pub struct Layout {
     /// so that a search of the project does not depend on earlier runs.
     pub state: Option<PathBuf>,
     /// A directory around the project that is not private either, although it lies in one that is.
-    pub surroundings: Option<PathBuf>,
+    pub fresh_directory: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -101,7 +101,8 @@ fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -
 
 impl Layout {
     fn is_private(&self, path: &Path) -> bool {
-        let is_in_project = path.starts_with(self.surroundings.as_ref().unwrap_or(&self.project));
+        let is_in_project =
+            path.starts_with(self.fresh_directory.as_ref().unwrap_or(&self.project));
         let hides = |own: &PathBuf| !(is_in_project && self.project.starts_with(own));
         self.private.iter().any(|own| path.starts_with(own) && hides(own))
     }

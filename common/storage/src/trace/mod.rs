@@ -216,7 +216,7 @@ impl Listing {
         is_selected && self.ignored.binary_search(name).is_err()
     }
 
-    /// Whether an entry belongs in `names`. That of a package tells its version, even if it does
+    /// Whether an entry belongs in `names`. That of a package has its version, even if it does
     /// not count.
     pub fn records(&self, name: &EntryName) -> bool {
         self.counts(name) || self.filter == ListingFilter::PathFiles && is_package_metadata(name)

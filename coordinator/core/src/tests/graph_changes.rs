@@ -84,7 +84,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
             task("load"),
             task("clean").needs(&["load"]),
             map("each", "xs", &[task("ask"), task("keep")]).needs(&["load"]),
-            task("tell").needs(&["each"]),
+            task("show").needs(&["each"]),
             task("other"),
         ];
         steps.extend(extra.iter().cloned());
@@ -108,7 +108,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
             "clean 0/1 failed before",
             "each.*.ask 0/3 command changed",
             "each.*.keep 2/1 failed before",
-            "tell 0/1 depends on each",
+            "show 0/1 depends on each",
             "other 1/0 ",
             "more 0/0 new step",
         ]
@@ -118,14 +118,14 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
     assert_eq!(
         ran,
-        ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "tell"]
+        ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "show"]
     );
 }
 
 #[test]
 fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     let body = [task("ask"), task("keep").needs(&["ask"]), task("beside")];
-    let graph = graph(&[map("each", "xs", &body), task("tell").needs(&["each"]), task("other")]);
+    let graph = graph(&[map("each", "xs", &body), task("show").needs(&["each"]), task("other")]);
     let mut harness = Harness::new(9);
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&[], &[]);
@@ -137,7 +137,7 @@ fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     let mut next = start_run(&plan, &graph);
     next.run_to_end(&[], &[]);
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
-    assert_eq!(ran, ["each.1.ask", "each.1.keep", "tell"]);
+    assert_eq!(ran, ["each.1.ask", "each.1.keep", "show"]);
 }
 
 #[test]
@@ -168,28 +168,28 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
 
 #[test]
 fn a_stub_reuses_the_result_of_the_step_it_replaces() {
-    let original = graph(&[task("load").next("tell"), task("tell")]);
+    let original = graph(&[task("load").next("show"), task("show")]);
     let mut harness = Harness::new(2);
     harness.submit(&original, &PARAMETERS);
-    harness.run_to_end(&["tell"], &[("load", "rows", "3")]);
-    let changed = graph(&[stub("load").next("tell"), task("tell")]);
+    harness.run_to_end(&["show"], &[("load", "rows", "3")]);
+    let changed = graph(&[stub("load").next("show"), task("show")]);
     let mut next = start_run(&plan(&harness, &original, &changed), &changed);
-    assert_eq!(next.input("tell", "rows").as_deref(), Some("3"));
+    assert_eq!(next.input("show", "rows").as_deref(), Some("3"));
     next.run_to_end(&[], &[]);
     assert!(next.ended.contains_key(&RunNo(1)));
 }
 
 #[test]
 fn reordered_writers_of_one_value_rerun() {
-    let original = graph(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
+    let original = graph(&[task("a"), task("b"), task("show").needs(&["a", "b"]), task("other")]);
     let mut harness = Harness::new(9);
     harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
-    assert_eq!(harness.inputs["tell"]["y"], "2");
-    let changed = graph(&[task("b"), task("a"), task("other"), task("tell").needs(&["a", "b"])]);
+    assert_eq!(harness.inputs["show"]["y"], "2");
+    let changed = graph(&[task("b"), task("a"), task("other"), task("show").needs(&["a", "b"])]);
     let mut next = start_run(&plan(&harness, &original, &changed), &changed);
     next.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
-    assert_eq!(next.inputs["tell"]["y"], "1");
+    assert_eq!(next.inputs["show"]["y"], "1");
     assert!(!next.inputs.contains_key("other"), "it keeps its result");
 }
 

@@ -116,9 +116,10 @@ impl Trial<'_> {
             let private = workspaces.private_dirs();
             // A fresh directory is nested, and has the inputs from outside the project around it.
             let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
-            let surroundings = self.project.ancestors().find(is_top).filter(|_| self.is_in_place());
+            let fresh_directory =
+                self.project.ancestors().find(is_top).filter(|_| self.is_in_place());
             let layout = Layout {
-                surroundings: surroundings.map(Path::to_owned),
+                fresh_directory: fresh_directory.map(Path::to_owned),
                 project: self.project.to_owned(),
                 private,
                 state: state.filter(|state| state.starts_with(self.project)),
