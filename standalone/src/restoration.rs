@@ -41,6 +41,16 @@ pub(crate) struct KeptFiles {
     unsaved: Vec<TracedPath>,
 }
 
+/// What to do with a file that is in the way, and that no archived run has written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UnknownFile {
+    /// It may be the user's work.
+    Refuse,
+    /// It has appeared while this run waited for its locks, so a step of a live run probably wrote
+    /// it. It is replaced after a copy is stored.
+    Save,
+}
+
 impl KeptFiles {
     /// Fails if a file cannot be restored, or not without losing its current content.
     pub fn plan(
@@ -49,6 +59,7 @@ impl KeptFiles {
         archive: &Archive,
         written: &WrittenFiles,
         plan: &RetryPlan,
+        unknown: UnknownFile,
     ) -> Result<KeptFiles, Error> {
         let run = &archive.manifest.record.run_id;
         let writes =
@@ -63,6 +74,7 @@ impl KeptFiles {
             project,
             archive,
             plan,
+            unknown,
             store: &store,
             contents: StoredContents::new(&store),
             outputs: written.all().filter_map(|write| write.state.hash()).collect(),
@@ -163,6 +175,7 @@ struct Overwriting<'a> {
     project: &'a Project,
     archive: &'a Archive,
     plan: &'a RetryPlan,
+    unknown: UnknownFile,
     store: &'a BlobStore,
     contents: StoredContents<'a>,
     /// The contents that steps wrote, in this run and in those that were searched.
@@ -202,6 +215,11 @@ impl Overwriting<'_> {
             Writer::Kept => Ok(false),
             _ if !write.is_restorable() => Err(overwritten_error(path, &write.step, run)),
             Writer::Discarded if self.plan_to_save(path, current) => Ok(true),
+            Writer::None
+                if self.unknown == UnknownFile::Save && self.plan_to_save(path, current) =>
+            {
+                Ok(true)
+            }
             Writer::Discarded | Writer::None => Err(edited_error(&path.to_string(), run)),
         }
     }

@@ -21,7 +21,7 @@ use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 
-use crate::restoration::KeptFiles;
+use crate::restoration::{KeptFiles, UnknownFile};
 use crate::{StandaloneBackend, artifacts, cache_forecast, embedded, sent_marker};
 
 impl LocalWorker for StandaloneBackend {
@@ -76,7 +76,7 @@ impl WorkingTree for StandaloneBackend {
         if submission.run == archive.manifest.record.run_id {
             sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
-        self.kept_files(archive, submission, plan, written).map(drop)
+        self.kept_files(archive, submission, plan, written, UnknownFile::Refuse).map(drop)
     }
 
     fn restore(
@@ -86,7 +86,8 @@ impl WorkingTree for StandaloneBackend {
         plan: &RetryPlan,
         written: &WrittenFiles,
     ) -> Result<(), Error> {
-        let (files, run) = (self.kept_files(archive, submission, plan, written)?, &submission.run);
+        let files = self.kept_files(archive, submission, plan, written, UnknownFile::Refuse)?;
+        let run = &submission.run;
         let paths = files.locked_paths(self.project.root());
         if paths.is_empty() {
             return Ok(());
@@ -97,7 +98,7 @@ impl WorkingTree for StandaloneBackend {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
         // The files may have changed during the wait.
-        let files = self.kept_files(archive, submission, plan, written)?;
+        let files = self.kept_files(archive, submission, plan, written, UnknownFile::Save)?;
         files.restore(&self.project, &self.notices)?;
         if submission.context.in_place_snapshot.is_none() {
             return Ok(());
@@ -121,11 +122,12 @@ impl StandaloneBackend {
         submission: &Submission,
         plan: &RetryPlan,
         written: &WrittenFiles,
+        unknown: UnknownFile,
     ) -> Result<KeptFiles, Error> {
         // Steps that run in a copy of the project fetch their own artifacts.
         if submission.context.code_snapshot.is_some() {
             return Ok(KeptFiles::default());
         }
-        KeptFiles::plan(&self.project, &self.file_hashes(), archive, written, plan)
+        KeptFiles::plan(&self.project, &self.file_hashes(), archive, written, plan, unknown)
     }
 }

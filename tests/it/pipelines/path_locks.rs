@@ -113,16 +113,23 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
 fn use_cached_restores_files_only_after_the_holder() {
     let project = TestProject::new();
     finish(&project, "first", start(&project, "first", &step("echo first > model", MODEL)));
-    let one = start(&project, "one", &step(&format!("rm model; {WAIT}; echo one > model"), MODEL));
+    // The second step keeps the run from being archived.
+    let holder = step(&format!("rm model; {WAIT}; echo one > model"), MODEL)
+        + "  t: {needs: [s], command: 'until [ -e end ]; do sleep 0.01; done'}\n";
+    let one = start(&project, "one", &holder);
     wait_for_start(&project, "one");
     let two = project.start(&["run", "first.yaml", "--use-cached", "first"]);
     wait_until("both runs have a claim", || {
         assert!(!project.path("model").exists());
         (project.list(".dagmar/path-locks").len() == 3).then_some(())
     });
-    finish(&project, "one", one);
-    assert!(two.wait().err.contains("waits for one/s, which holds `model`"));
+    project.write("go-one", "");
+    let two = two.wait();
+    assert_eq!(two.code, Some(0), "{}", two.err);
+    assert!(two.err.contains("waits for one/s, which holds `model`"));
     assert_eq!(project.read("model"), "first\n");
+    project.write("end", "");
+    finish(&project, "one", one);
 }
 
 #[test]
