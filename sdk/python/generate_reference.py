@@ -47,7 +47,7 @@ def has_decorator(node, name):
 def read_definitions():
     """The top-level classes and functions of the package, by name."""
     definitions = {}
-    for path in sorted(PACKAGE.glob("_[a-z]*.py")):
+    for path in sorted(PACKAGE.rglob("[a-z]*.py")):
         for node in parse(path):
             is_definition = isinstance(node, (ast.ClassDef, ast.FunctionDef))
             if is_definition and not has_decorator(node, "overload"):
@@ -180,7 +180,7 @@ def options_section(cls, schema):
 
 def type_aliases():
     yield "\n| Type | Definition |\n|---|---|\n"
-    for block in parse(PACKAGE / "_steps.py"):
+    for block in parse(PACKAGE / "compat/steps.py"):
         for node in block.body if isinstance(block, ast.If) else []:
             if isinstance(node, ast.Assign) and isinstance(node.value, ast.Subscript):
                 definition = ast.unparse(node.value).replace("'", "")

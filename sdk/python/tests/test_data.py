@@ -9,17 +9,17 @@ from typing import Any
 import numpy
 import pytest
 
-from dagmar import _data, _objects, _parameters
+from dagmar.runtime import data, objects, parameters
 
 
 @pytest.mark.parametrize("length", [1, 1000, 500_000])
 def test_arrays_are_writable_and_leave_their_file_intact(tmp_path: Path, length: int) -> None:
     path, array = tmp_path / "object", numpy.arange(length)
     with path.open("wb") as file:
-        _objects.write("x", {"a": array, "b": array[::2], "c": array + 1}, file)
+        objects.write("x", {"a": array, "b": array[::2], "c": array + 1}, file)
     for _ in range(2):
         with path.open("rb") as stored:
-            loaded = _objects.read(stored)
+            loaded = objects.read(stored)
         assert [int(item[-1]) for item in loaded.values()] == [length - 1, array[::2][-1], length]
         loaded["a"][-1] = -1
     if length == 500_000:
@@ -36,7 +36,7 @@ def test_request_is_repeated_if_the_worker_ends(
     file = {"dagmar_data": "file", "name": "a.txt", "sha256": "2"}
     Path("parameters").write_text(json.dumps({"x": [pickled, file, pickled], "y": [1]}))
     with open("object", "wb") as blob:
-        _objects.write("x", {1}, blob)
+        objects.write("x", {1}, blob)
     monkeypatch.setenv("DAGMAR_PARAMETERS", str(directory / "parameters"))
     monkeypatch.setenv("DAGMAR_DATA_SOCKET", str(directory / "socket"))
     object_reply: dict[str, Any] = {"reference": pickled}
@@ -57,11 +57,11 @@ def test_request_is_repeated_if_the_worker_ends(
         listener.bind("socket")
         listener.listen()
         threading.Thread(target=serve, args=[listener], daemon=True).start()
-        _parameters.reset()
+        parameters.reset()
         try:
-            assert _data.load("y") == [1]
-            first, path, second = _data.load("x")
+            assert data.load("y") == [1]
+            first, path, second = data.load("x")
         finally:
-            _parameters.reset()
+            parameters.reset()
     assert (first, path, second) == ({1}, Path("/in/a.txt"), {1})
     assert first is not second

@@ -22,7 +22,7 @@ from dagmar import (
     Step,
     Stub,
 )
-from dagmar._steps import NotebookOptions, ShellOptions, option_names
+from dagmar.compat.steps import NotebookOptions, ShellOptions, option_names
 from harness import Project
 
 NESTINGS: dict[str, Callable[[Pipeline], Step]] = {
@@ -39,7 +39,9 @@ def test_every_exported_name_exists() -> None:
 
 def test_import_does_not_load_the_pipeline_classes(project: Project) -> None:
     modules = project.python("-c", "import dagmar, sys; print(*sys.modules)").stdout.split()
-    assert not {"dagmar._steps", "dagmar._runs", "inspect", "subprocess", "hashlib"} & {*modules}
+    assert not {"dagmar.compat.steps", "dagmar.client.runs", "inspect", "subprocess", "hashlib"} & {
+        *modules
+    }
 
 
 def test_options_can_be_assigned_as_attributes() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from harness import SDK, Project
 
-STARTUP = SDK / "src/dagmar/_startup"
+STARTUP = SDK / "src/dagmar/runtime/startup"
 
 #: Records announcements and listings in the order in which the tracer would see them.
 RECORDER = """
@@ -133,7 +133,7 @@ def test_steps_announce_the_values_that_they_read(
     monkeypatch.setenv("DAGMAR_PARAMETERS", str(project / "parameters.json"))
     monkeypatch.setenv("MAGNUS_MAP_VARIABLE", '{"item": 3}')
     mode, target, *returns = step.split()
-    _, calls = python(project, SDK / "src/dagmar/_main.py", mode, target, "", *returns)
+    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", mode, target, "", *returns)
     assert {call for call in calls if call.startswith("value")} == expected
     for index, call in enumerate(calls):
         assert (call == "open parameters.json") == (calls[index - 1] == "ignore")
@@ -145,6 +145,6 @@ def test_project_modules_are_announced_with_their_hash(
     source = "def f(): import colorsys"
     project.write("steps.py", source)
     monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
-    _, calls = python(project, SDK / "src/dagmar/_main.py", "function", "steps.f", "")
+    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "")
     digest = sha256(source.encode()).hexdigest()
     assert calls == ["ignore", f"module/{digest}{project / 'steps.py'}"]

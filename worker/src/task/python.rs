@@ -22,58 +22,62 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 43] = package![
+const PACKAGE: &[(&str, &str)] = &package![
     "__init__.py",
-    "_aliases.py",
-    "_catalog.py",
-    "_cli.py",
-    "_coercion.py",
-    "_compat.py",
-    "_data.py",
-    "_edges.py",
-    "_environment.py",
-    "_errors.py",
-    "_events.py",
-    "_forkserver/__init__.py",
-    "_forkserver/_warmup_step.py",
-    "_forkserver/child.py",
-    "_forkserver/hazards.py",
-    "_forkserver/import_guard.py",
-    "_forkserver/precompiled.py",
-    "_forkserver/reseed.py",
-    "_forkserver/server.py",
-    "_forkserver/warmup.py",
-    "_locations.py",
-    "_main.py",
-    "_metrics.py",
-    "_notebook.py",
-    "_objects.py",
-    "_outputs.py",
-    "_parameters.py",
-    "_pipeline.py",
-    "_preload.py",
-    "_runner.py",
-    "_runs.py",
-    "_snapshot.py",
-    "_startup/__init__.py",
-    "_startup/_dagmar_imports.py",
-    "_startup/encodings.py",
-    "_startup/sitecustomize.py",
-    "_step_api.py",
-    "_steps.py",
-    "_tracing.py",
-    "_warm.py",
-    "_yaml.py",
+    "authoring/__init__.py",
+    "authoring/locations.py",
+    "authoring/yaml.py",
+    "client/__init__.py",
+    "client/binary.py",
+    "client/events.py",
+    "client/runs.py",
+    "compat/__init__.py",
+    "compat/aliases.py",
+    "compat/edges.py",
+    "compat/jobs.py",
+    "compat/pipeline.py",
+    "compat/steps.py",
+    "errors.py",
     "names.py",
+    "runtime/__init__.py",
+    "runtime/catalog.py",
+    "runtime/coercion.py",
+    "runtime/data.py",
+    "runtime/environment.py",
+    "runtime/forkserver/__init__.py",
+    "runtime/forkserver/_warmup_step.py",
+    "runtime/forkserver/child.py",
+    "runtime/forkserver/hazards.py",
+    "runtime/forkserver/import_guard.py",
+    "runtime/forkserver/main.py",
+    "runtime/forkserver/precompiled.py",
+    "runtime/forkserver/reseed.py",
+    "runtime/forkserver/server.py",
+    "runtime/forkserver/warmup.py",
+    "runtime/main.py",
+    "runtime/metrics.py",
+    "runtime/notebook.py",
+    "runtime/objects.py",
+    "runtime/outputs.py",
+    "runtime/parameters.py",
+    "runtime/preload.py",
+    "runtime/runner.py",
+    "runtime/snapshot.py",
+    "runtime/startup/__init__.py",
+    "runtime/startup/_dagmar_imports.py",
+    "runtime/startup/encodings.py",
+    "runtime/startup/sitecustomize.py",
+    "runtime/step_api.py",
+    "runtime/tracing.py",
     "sdk.py",
 ];
 
 /// Installed as each of `ALIASES`, so that scripts can import `magnus` and `runnable`.
-const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/_alias_shim.py");
+const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/compat/alias_shim.py");
 const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// In the library: the modules that adapt every Python in a traced step to the tracer.
-pub(super) const STARTUP_DIR: &str = "dagmar/_startup";
+pub(super) const STARTUP_DIR: &str = "dagmar/runtime/startup";
 
 /// The worker's installation of the Python SDK.
 pub struct PythonSdk {
@@ -97,7 +101,7 @@ impl PythonSdk {
         let library = root.join("python").join(&version[..16]);
         if !library.exists() {
             let staging = root.join("python").join("unfinished");
-            for (name, text) in PACKAGE {
+            for &(name, text) in PACKAGE {
                 let path = staging.join("dagmar").join(name);
                 fs::create_dir_all(path.parent().unwrap_or(&staging))?;
                 fs::write(path, text)?;
@@ -169,7 +173,7 @@ impl PythonSdk {
         task: &Task,
     ) -> Option<(PackedStrings, String)> {
         let mut argv = PackedStrings::new();
-        let program = self.library.join("dagmar/_main.py");
+        let program = self.library.join("dagmar/runtime/main.py");
         let mut is_valid = argv.push(interpreter.as_os_str().as_bytes())
             && argv.push(program.as_os_str().as_bytes())
             && argv.push(mode.as_bytes())
@@ -261,10 +265,10 @@ mod tests {
     fn the_package_is_installed_once_and_completely() {
         let directory = TempDir::new().unwrap();
         let python = PythonSdk::install(directory.path(), &[]).unwrap();
-        for (name, text) in PACKAGE {
+        for &(name, text) in PACKAGE {
             assert_eq!(fs::read_to_string(python.library.join("dagmar").join(name)).unwrap(), text);
         }
-        let main = python.library.join("dagmar/_main.py");
+        let main = python.library.join("dagmar/runtime/main.py");
         fs::write(&main, "changed").unwrap();
         let reinstalled = PythonSdk::install(directory.path(), &[]).unwrap();
         assert_eq!(
@@ -287,8 +291,8 @@ mod tests {
                 }
             }
         }
-        modules.retain(|name| name != "_alias_shim.py");
+        modules.retain(|name| name != "compat/alias_shim.py");
         modules.sort();
-        assert_eq!(modules, PACKAGE.map(|(name, _)| name));
+        assert_eq!(modules, Vec::from_iter(PACKAGE.iter().map(|(name, _)| *name)));
     }
 }

@@ -67,7 +67,9 @@ impl ColdSteps {
         let changes = environment_changes(python, &start.task);
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
-        argv.push(python.library().join("dagmar").join("_warm.py").as_os_str().as_bytes());
+        argv.push(
+            python.library().join("dagmar/runtime/forkserver/main.py").as_os_str().as_bytes(),
+        );
         let mut extra_arguments = PackedStrings::new();
         // The project in a copy changes with each trial.
         extra_arguments.push(if is_copy { b"" } else { project.as_os_str().as_bytes() });

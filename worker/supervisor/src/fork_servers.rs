@@ -1,7 +1,7 @@
 //! Fork servers: Python interpreters that have already imported what their tasks need.
 //!
 //! A fork server is started like a task, and speaks the socket protocol described in
-//! `sdk/python/src/dagmar/_forkserver/server.py`. The server forks a task, but this supervisor
+//! `sdk/python/src/dagmar/runtime/forkserver/server.py`. The server forks a task, but this supervisor
 //! releases and monitors it. Only the exit status comes from the server, or from the kernel if the
 //! server is gone.
 

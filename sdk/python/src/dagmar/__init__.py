@@ -6,7 +6,7 @@ classes are imported lazily.
 
 from typing import TYPE_CHECKING
 
-from dagmar._step_api import (
+from dagmar.runtime.step_api import (
     NotFound,
     end_interactive_session,
     get_experiment_tracker_context,
@@ -26,11 +26,10 @@ from dagmar._step_api import (
 )
 
 if TYPE_CHECKING:
-    from dagmar._compat import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
-    from dagmar._errors import Error, PipelineError
-    from dagmar._pipeline import Pipeline
-    from dagmar._runs import Run, RunFailed
-    from dagmar._steps import (
+    from dagmar.client.runs import Run, RunFailed
+    from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
+    from dagmar.compat.pipeline import Pipeline
+    from dagmar.compat.steps import (
         Approval,
         AsyncPythonTask,
         Catalog,
@@ -53,14 +52,15 @@ if TYPE_CHECKING:
         pickled,
         task,
     )
+    from dagmar.errors import Error, PipelineError
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
-    "_errors": ["Error", "PipelineError"],
-    "_compat": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
-    "_pipeline": ["Pipeline"],
-    "_runs": ["Run", "RunFailed"],
-    "_steps": [
+    "errors": ["Error", "PipelineError"],
+    "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
+    "compat.pipeline": ["Pipeline"],
+    "client.runs": ["Run", "RunFailed"],
+    "compat.steps": [
         "Approval",
         "AsyncPythonTask",
         "Catalog",

@@ -339,7 +339,7 @@ fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
             last = python_path_in(&entries.to_packed());
         }
     });
-    assert_eq!(last.unwrap(), b"/library/dagmar/_startup:a:/library");
+    assert_eq!(last.unwrap(), b"/library/dagmar/runtime/startup:a:/library");
 }
 
 #[test]

@@ -1,0 +1,215 @@
+"""Locates things in the user's program: source lines, import paths and the module search path."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import cache
+from types import ModuleType
+from typing import Any
+
+from dagmar.errors import PipelineError
+from dagmar.runtime.tracing import IS_TRACED
+
+#: The directories that steps search for modules, after their working directory.
+SEARCH_PATH_VARIABLE = "DAGMAR_PYTHONPATH"
+
+#: The type of the event that carries the return values of an asynchronous generator.
+END_TYPE_VARIABLE = "STREAM_END_TYPE"
+
+#: The document key that gives the compiler the `FILE:LINE` of a definition.
+LOCATION_KEY = "x-written-at"
+
+_PACKAGE_PREFIX = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+
+
+def caller() -> tuple[str, int]:
+    """The file and line of the user's code that called the current constructor."""
+    frame = sys._getframe(2)
+    while frame.f_code.co_filename.startswith(_PACKAGE_PREFIX) and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno
+
+
+class Located:
+    """An object that remembers where the user's program defined it."""
+
+    _location: tuple[str, int]
+
+    @property
+    def line(self) -> str:
+        """`FILE:LINE`. Computed on demand, because steps that import the program never need it."""
+        file, number = self._location
+        return f"{_relative(file)}:{number}"
+
+
+def main_script() -> str:
+    """The script that Python was started with; "" in a notebook or REPL."""
+    file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    # An installed script, such as a test runner, is not the user's program.
+    return _relative(file) if file and not _is_installed(file) else ""
+
+
+def _relative(file: str) -> str:
+    """The path relative to the working directory if it is inside, and absolute otherwise."""
+    project = os.getcwd() + os.sep
+    path = os.path.abspath(file)
+    if not path.startswith(project):
+        # `getcwd` resolves symbolic links, but the file's path may contain some.
+        path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+    return path.removeprefix(project)
+
+
+def _is_installed(path: str) -> bool:
+    """Whether a path belongs to Python or its packages.
+
+    These can be inside the project, and the project can be inside Python's prefix.
+    """
+    path, project = os.path.abspath(path) + os.sep, os.getcwd() + os.sep
+    roots = [p for p in (sys.prefix, sys.base_prefix) if not project.startswith(p + os.sep)]
+    roots += [os.path.dirname(os.__file__), os.path.join(sys.prefix, "bin")]
+    is_package = "/site-packages/" in path or "/dist-packages/" in path
+    return is_package or any(path.startswith(root + os.sep) for root in roots)
+
+
+def _source_dirs() -> list[str]:
+    """The directories that this program imports its own modules from, such as `src`.
+
+    These are the script's directory and the entries of `sys.path` inside the project. If some must
+    come after the installed packages, an empty entry marks the position of those packages.
+    """
+    script_dir = os.path.dirname(main_script())
+    sdk_dir = _relative(os.path.join(_PACKAGE_PREFIX, os.pardir))
+    installed: list[str] = []
+    before, after = [], []
+    for path in filter(os.path.isdir, [path for path in sys.path if isinstance(path, str)]):
+        directory = _relative(path)
+        if _is_installed(path):
+            installed.append(path)
+        elif directory == script_dir or (not os.path.isabs(directory) and directory != sdk_dir):
+            # Prefer the front: a worker may have an older version of the project installed.
+            if _would_shadow(directory, installed):
+                after.append(directory)
+            else:
+                before.append(directory)
+    before = list(filter(None, [*before, script_dir]))
+    return list(dict.fromkeys([*before, "", *after] if after else before))
+
+
+def _would_shadow(directory: str, installed: list[str]) -> bool:
+    """Whether a directory has a module that one of the `installed` directories also has."""
+    from importlib.machinery import PathFinder
+
+    # A step imports the program only for its functions, and must not depend on this listing.
+    if not installed or IS_TRACED:
+        return False
+    names = {name.partition(".")[0] for name in os.listdir(directory)}
+    return any(PathFinder.find_spec(name, installed) for name in names - {"", "__pycache__"})
+
+
+def with_search_path(keys: dict[str, Any]) -> dict[str, Any]:
+    """Adds the variable that lets a pipeline or step import the modules of this program."""
+    paths = _source_dirs()
+    if isinstance(keys.get("working_dir"), str):
+        start = os.path.realpath(keys["working_dir"])
+        paths = [os.path.relpath(p, start) if p and p[0] != "/" else p for p in [".", *paths]]
+    env = {SEARCH_PATH_VARIABLE: os.pathsep.join(paths), **keys.get("env", {})}
+    return {**keys, "env": env} if paths else keys
+
+
+def import_path(function: Any) -> str:
+    """The `module:function` path that steps import a function by."""
+    return function if isinstance(function, str) else _import_path(function)
+
+
+# Cached because many steps can share one function.
+@cache
+def _import_path(function: Any) -> str:
+    name = getattr(function, "__qualname__", None)
+    module = sys.modules.get(getattr(function, "__module__", None) or "")
+    owner = getattr(function, "__self__", None)
+    if name and isinstance(owner, type):
+        # The qualified name of an inherited method refers to the base class.
+        name = f"{owner.__qualname__}.{function.__name__}"
+        module = sys.modules.get(owner.__module__)
+    if name is None or module is None:
+        raise PipelineError(f"{function!r} is not a named function, so a step cannot import it")
+    if name.endswith("<lambda>"):
+        raise PipelineError("a step cannot import a lambda; define the function with `def`")
+    if "<locals>" in name:
+        inner, outer = name.rpartition(".")[2], name.partition(".")[0]
+        raise PipelineError(
+            f"`{inner}` is defined inside `{outer}`, so a step cannot import it; move it to the top"
+            " level of its module"
+        )
+    if not isinstance(getattr(function, "__self__", module), (type, ModuleType)):
+        raise PipelineError(f"`{name}` is bound to an instance, so a step cannot import it")
+    if _has_different_wrappers(function, module, name):
+        raise PipelineError(
+            f"a step that imports `{name}` would get different wrappers than this function has;"
+            " apply the decorator with `@`, or assign the wrapped function to a top-level name and"
+            ' pass the string "module:name"'
+        )
+    return f"{_module_name(module, name)}:{name}"
+
+
+def unwrap_task(value: Any) -> Any:
+    """The function of a step that `@task` created; any other value unchanged."""
+    # A wrapper around a step has copies of its attributes, so check the class.
+    return value.dagmar_function if hasattr(type(value), "dagmar_function") else value
+
+
+def _has_different_wrappers(function: Any, module: ModuleType, name: str) -> bool:
+    """Whether `name` resolves to the same function with different wrappers.
+
+    Resolving to something else is fine: while a decorator runs, the name is unbound or still refers
+    to an earlier definition.
+    """
+    found: Any = module
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    if found is None or unwrap_task(found) == unwrap_task(function):
+        return False
+    from inspect import unwrap
+
+    return bool(unwrap(found) == unwrap(function))
+
+
+def _module_name(module: ModuleType, function: str) -> str:
+    """The name that steps import a module by."""
+    file = getattr(module, "__file__", None)
+    spec = getattr(module, "__spec__", None)
+    name = module.__name__
+    if name == "__main__":
+        if not file:
+            raise PipelineError(
+                f"`{function}` is defined in a notebook or an interactive session, so a step cannot"
+                " import it; move it to a file such as `steps.py`, and import it from there"
+            )
+        # The spec exists if Python was started with `-m package.module`.
+        name = spec.name if spec else os.path.splitext(os.path.basename(file))[0]
+    if not file or _is_installed(file):
+        return name
+    stem = os.path.splitext(_relative(file))[0].removesuffix("/__init__")
+    if "." not in os.path.basename(stem) and (os.path.isabs(stem) or _resolves_to(name, stem)):
+        return name
+    if "." in stem:
+        raise PipelineError(
+            f"a step cannot import `{function}` because the path {_relative(file)} contains a dot;"
+            " use `_` instead"
+        )
+    return stem.replace(os.sep, ".")
+
+
+def _resolves_to(name: str, stem: str) -> bool:
+    """Whether importing `name` in a step finds the module at `stem`, a path without a suffix."""
+    path = name.replace(".", os.sep)
+    if path == stem:
+        return True
+    for directory in ["", *_source_dirs()]:
+        if os.path.join(directory, path) == stem:
+            return True
+        top = os.path.join(directory, name.partition(".")[0])
+        if os.path.exists(top + ".py") or os.path.exists(os.path.join(top, "__init__.py")):
+            break
+    return False

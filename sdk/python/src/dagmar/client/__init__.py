@@ -1,0 +1,1 @@
+"""Starts runs and reads their results, through the `dagmar` binary."""

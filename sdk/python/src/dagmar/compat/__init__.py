@@ -1,0 +1,1 @@
+"""The classes that programs written for Magnus and runnable use."""

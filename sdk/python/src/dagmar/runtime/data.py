@@ -1,0 +1,253 @@
+"""Parameters that refer to files, directories and objects, which the worker sends on demand.
+
+`worker/src/stages/data_socket.rs` describes the protocol.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO
+
+from dagmar.runtime import objects
+from dagmar.runtime.parameters import INPUTS
+
+#: The key that marks a reference. Its value is `file`, `dir` or `object`.
+_REFERENCE_KEY = "dagmar_data"
+#: The key that marks an object of this step, which the worker stores when the step ends.
+_PICKLE_KEY = "dagmar_pickle"
+
+#: For how many seconds a step waits for its worker to restart.
+_RECONNECT_SECONDS = 120
+_RECONNECT_DELAY = 0.1
+_LENGTH_BYTES = 4
+_DESCRIPTOR_BYTES = 4
+
+#: Handles one reply, and the file that is attached to it.
+Receiver = Callable[[dict[str, Any], Any], Any]
+
+
+class FetchError(OSError):
+    """The worker could not provide the requested data."""
+
+
+class _DisconnectedError(Exception):
+    """The worker is not there, or has ended in the middle of a request."""
+
+
+def private_directory(name: str) -> str:
+    """A directory for files that the worker reads when the step ends."""
+    return os.path.join(os.environ.get("DAGMAR_SCRATCH", ""), ".dagmar", name)
+
+
+def save_object(name: str, value: object) -> dict[str, str]:
+    """Pickles an object, and returns the value that stands for it in the step's outputs."""
+    directory, file_name = private_directory("objects"), os.urandom(12).hex()
+    os.makedirs(directory, exist_ok=True)
+    with open(os.path.join(directory, file_name), "wb") as file:
+        objects.write(name, value, file)
+    return {_PICKLE_KEY: file_name, "type": f"{type(value).__module__}.{type(value).__qualname__}"}
+
+
+def load_assigned(value: Any) -> Any:
+    """The object that `save_object` returned `value` for, or else `value` itself."""
+    if not isinstance(value, dict) or _PICKLE_KEY not in value:
+        return value
+    with open(os.path.join(private_directory("objects"), value[_PICKLE_KEY]), "rb") as file:
+        return objects.read(file)
+
+
+def load(name: str, is_argument: bool = False) -> Any:
+    """The parameter `name`, with paths and objects in place of references.
+
+    `is_argument` means that the step's function has not started, so that another worker can take
+    the step if this one cannot fetch the data.
+    """
+    stored = INPUTS.get(name)
+    if not kinds_in(name):
+        return stored
+    loaded: dict[str, list[Any]] = {}
+    subject = "argument" if is_argument else "parameter"
+    for key, item in _provided(stored) or request(subject, name, _receive):
+        loaded.setdefault(key, []).append(item)
+
+    def take(reference: dict[str, Any]) -> Any:
+        items = loaded.get(_key(reference))
+        return items.pop() if items else reference
+
+    return replace_references(stored, take)
+
+
+def _provided(value: Any) -> list[tuple[str, Any]]:
+    """Loads the data of a value, if the worker has provided it before the step started."""
+    try:
+        with open(private_directory("provided.json"), "rb") as listing:
+            replies = {_key(reply["reference"]): reply for reply in json.load(listing)}
+    except FileNotFoundError:
+        return []
+    loaded = []
+    for reference in references(value):
+        reply = replies.get(_key(reference))
+        if reply is None:
+            return []
+        if reference[_REFERENCE_KEY] == "object":
+            with open(path_in(reply), "rb") as file:
+                loaded.append(_receive(reply, file))
+        else:
+            loaded.append(_receive(reply, None))
+    return loaded
+
+
+def names() -> list[str]:
+    """The parameters for code that takes all. An item gets only its own part of a map's data."""
+    return [name for name in INPUTS.all() if not (INPUTS.is_map_list(name) and kinds_in(name))]
+
+
+def kinds_in(name: str) -> set[str]:
+    """The kinds of the references in a parameter."""
+    if not INPUTS.mentions(name, _REFERENCE_KEY):
+        return set()
+    return {reference[_REFERENCE_KEY] for reference in references(INPUTS.get(name))}
+
+
+def references(value: Any) -> Iterator[dict[str, Any]]:
+    if _is_reference(value):
+        yield value
+    elif isinstance(value, (list, dict)):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from references(item)
+
+
+def replace_references(value: Any, replacement: Callable[[dict[str, Any]], Any]) -> Any:
+    if _is_reference(value):
+        return replacement(value)
+    if isinstance(value, dict):
+        return {key: replace_references(item, replacement) for key, item in value.items()}
+    if isinstance(value, list):
+        return [replace_references(item, replacement) for item in value]
+    return value
+
+
+def _is_reference(value: object) -> bool:
+    return (
+        isinstance(value, dict)
+        and value.get(_REFERENCE_KEY) in ("file", "dir", "object")
+        and "sha256" in value
+    )
+
+
+def _key(reference: dict[str, Any]) -> str:
+    return repr([reference.get(key) for key in (_REFERENCE_KEY, "sha256", "name", "executable")])
+
+
+def _receive(reply: dict[str, Any], file: BinaryIO | None) -> tuple[str, Any]:
+    if file is not None:
+        return _key(reply["reference"]), objects.read(file)
+    from pathlib import Path
+
+    return _key(reply["reference"]), Path(path_in(reply))
+
+
+def path_in(reply: dict[str, Any]) -> str:
+    return os.fsdecode(bytes(reply["path"]))
+
+
+def has_worker() -> bool:
+    return "DAGMAR_DATA_SOCKET" in os.environ
+
+
+def request(subject: str, name: str, receive: Receiver) -> list[Any]:
+    """Asks the worker for data, and returns what `receive` makes of each reply."""
+    if not has_worker():
+        raise FetchError(f"cannot fetch `{name}`: this process is not a step of a run")
+    deadline = None
+    while True:
+        try:
+            return _exchange({subject: name}, name, receive)
+        except _DisconnectedError as error:
+            deadline = deadline or time.monotonic() + _RECONNECT_SECONDS
+            if time.monotonic() > deadline:
+                raise FetchError(
+                    f"cannot fetch `{name}`: cannot reach the worker: {error}. A step that an"
+                    " executor plugin starts on another host cannot fetch data on demand; list"
+                    " the files under `catalog.get` instead"
+                ) from None
+            time.sleep(_RECONNECT_DELAY)
+
+
+def request_once(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
+    """Like `request`, but a process that has outlived its run gets no replies."""
+    try:
+        return _exchange(message, name, receive) if has_worker() else []
+    except _DisconnectedError:
+        return []
+
+
+def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
+    # `socket` would import several more modules.
+    import _socket
+
+    line = json.dumps({"token": os.environ.get("DAGMAR_DATA_TOKEN"), **message}) + "\n"
+    connection = _socket.socket(_socket.AF_UNIX)
+    results: list[Any] = []
+    try:
+        _connect(connection, line.encode())
+        while True:
+            reply, file = _next_reply(connection)
+            if "error" in reply:
+                raise FetchError(f"cannot fetch `{name}`: {reply['error']}")
+            if "end" in reply:
+                return results
+            try:
+                results.append(receive(reply, file))
+            finally:
+                if file is not None:
+                    file.close()
+    finally:
+        connection.close()
+
+
+def _connect(connection: Any, line: bytes) -> None:
+    directory, name = os.path.split(os.environ["DAGMAR_DATA_SOCKET"])
+    try:
+        # The address of a socket has at most 107 bytes.
+        parent = os.open(directory, os.O_PATH)
+        try:
+            connection.settimeout(None)
+            connection.connect(f"/proc/self/fd/{parent}/{name}")
+        finally:
+            os.close(parent)
+        connection.sendall(line)
+    except OSError as error:
+        raise _DisconnectedError(error.strerror) from None
+
+
+def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
+    import _socket
+
+    file = None
+    try:
+        space = _socket.CMSG_SPACE(_DESCRIPTOR_BYTES)
+        start, control, _, _ = connection.recvmsg(_LENGTH_BYTES, space, _socket.MSG_CMSG_CLOEXEC)
+        for _, _, descriptor in control:
+            file = os.fdopen(int.from_bytes(descriptor, sys.byteorder), "rb")
+        length = int.from_bytes(_read(connection, _LENGTH_BYTES, start), "big")
+        text = _read(connection, length, b"")
+        connection.sendall(b"\0")
+    except OSError as error:
+        if file is not None:
+            file.close()
+        raise _DisconnectedError(error.strerror) from None
+    return json.loads(text), file
+
+
+def _read(connection: Any, length: int, data: bytes) -> bytes:
+    while len(data) < length:
+        chunk = connection.recv(length - len(data))
+        if not chunk:
+            raise ConnectionResetError(0, "the connection was closed")
+        data += chunk
+    return data

@@ -1,0 +1,25 @@
+"""The entry point of the fork server: `main.py PRELOAD_FILE PROJECT [MODULE ...]`."""
+
+import os
+import sys
+
+if __name__ == "__main__":
+    # The workspace of a short step is soon renamed or removed, which makes `getcwd` fail.
+    _directory = os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
+    _package = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [path for path in sys.path if path != _package]
+    sys.path.insert(0, _package.rsplit(os.sep, 3)[0])
+
+    from dagmar.runtime import runner  # noqa: F401
+
+    # A cold start also loads these before the project is on the search path.
+    _baseline = set(sys.modules)
+
+    from dagmar.runtime.forkserver.server import main
+
+    main(_baseline, _directory)
+elif __name__ == "__mp_main__":
+    # `multiprocessing` has started a new interpreter, with the step's search path.
+    from dagmar.runtime.snapshot import activate
+
+    activate()

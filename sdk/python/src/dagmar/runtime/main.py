@@ -1,0 +1,21 @@
+"""The entry point of a Python step. See `runner.main` for the command line."""
+
+import os
+import sys
+
+if __name__ == "__main__":
+    # Python puts the script's directory on the search path; imports need that of `dagmar`.
+    _package = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _package]
+    sys.path.insert(0, os.path.dirname(os.path.dirname(_package)))
+
+    from dagmar.runtime.runner import main
+
+    main()
+elif __name__ == "__mp_main__":
+    # `multiprocessing` has started a new interpreter, with the step's search path.
+    from dagmar.runtime import snapshot, tracing
+
+    snapshot.activate()
+    if tracing.IS_TRACED:
+        tracing.watch_items()

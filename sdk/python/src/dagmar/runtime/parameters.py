@@ -1,0 +1,171 @@
+"""The parameters of a step: those it received, and those it has assigned since."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from io import FileIO
+from os import putenv
+from typing import Any, NoReturn
+
+from dagmar.runtime import tracing
+from dagmar.runtime.tracing import IS_TRACED
+
+#: In increasing order of precedence. With the first two, new names are converted to lower case.
+_PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
+_ENCODED_PREFIXES = tuple(map(os.fsencode, _PREFIXES))
+
+#: The arguments that make `bytes.decode` equivalent to `os.fsdecode`.
+FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
+
+#: The dictionary behind `os.environb`. Using it directly dirties fewer pages in a fork.
+ENVIRONMENT: dict[bytes, bytes] = getattr(os.environb, "_data", os.environb)  # type: ignore[arg-type]
+
+
+class Inputs:
+    """The parameters that a step received, read lazily from the files that the worker wrote."""
+
+    def __init__(self) -> None:
+        self._texts: dict[str, str] = {}
+        self._parsed: dict[tuple[str, bool], dict[str, Any]] = {}
+
+    def all(self) -> dict[str, Any]:
+        """All values by name, including the lists that enclosing maps iterate over."""
+        if IS_TRACED:
+            tracing.all_values()
+        return {**self._read("DAGMAR_LISTS"), **self._read("DAGMAR_PARAMETERS")}
+
+    def names_for_error(self) -> set[str]:
+        """All names. A step that catches the error does not depend on them."""
+        return {*self._read("DAGMAR_LISTS"), *self._read("DAGMAR_PARAMETERS")}
+
+    def has(self, name: str) -> bool:
+        return name in self._read(self._source(name))
+
+    def get(self, name: str) -> Any:
+        return self._read(self._source(name))[name]
+
+    def literal(self, name: str) -> Any:
+        """The value with each number as its source text: "1.10", not 1.1."""
+        return self._read(self._source(name), numbers_as_text=True)[name]
+
+    def is_map_list(self, name: str) -> bool:
+        return self._source(name) == "DAGMAR_LISTS"
+
+    def mentions(self, name: str, text: str) -> bool:
+        """False if the value cannot contain `text`. This is much faster than a search in it."""
+        return self.has(name) and text in self._texts[self._source(name)]
+
+    def clear(self) -> None:
+        self._texts.clear()
+        self._parsed.clear()
+
+    def _source(self, name: str) -> str:
+        if IS_TRACED:
+            tracing.value(name)
+        # The lists can be long, so their file is only read if necessary.
+        return "DAGMAR_PARAMETERS" if name in self._read("DAGMAR_PARAMETERS") else "DAGMAR_LISTS"
+
+    def _read(self, variable: str, numbers_as_text: bool = False) -> dict[str, Any]:
+        key = (variable, numbers_as_text)
+        if key not in self._parsed:
+            if variable not in self._texts:
+                text = "{}"
+                if path := os.environ.get(variable):
+                    if IS_TRACED:
+                        tracing.ignore_next_call()
+                    with FileIO(path) as file:
+                        text = file.read().decode()
+                self._texts[variable] = text
+            number = str if numbers_as_text else None
+            self._parsed[key] = json.loads(
+                self._texts[variable], parse_float=number, parse_int=number
+            )
+        return self._parsed[key]
+
+
+INPUTS = Inputs()
+
+#: The parameter variables that user code did not set directly.
+_BASELINE = {
+    name: value for name, value in ENVIRONMENT.items() if name.startswith(_ENCODED_PREFIXES)
+}
+
+#: The values passed to `assign`.
+_ASSIGNED: dict[str, Any] = {}
+
+
+def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict[str, str]:
+    """The environment variables with one of `prefixes` that differ from `baseline`.
+
+    The arguments are bytes so that the other variables need not be decoded.
+    """
+    found = {}
+    for name in ENVIRONMENT:
+        if name.startswith(prefixes) and baseline.get(name) != ENVIRONMENT[name]:
+            found[os.fsdecode(name)] = os.fsdecode(ENVIRONMENT[name])
+    return found
+
+
+def set_variable(name: bytes, value: bytes) -> None:
+    """Sets a variable as if the process had started with it. Cheaper than `os.environb`."""
+    putenv(name, value)
+    ENVIRONMENT[name] = value
+    if name.startswith(_ENCODED_PREFIXES):
+        _BASELINE[name] = value
+
+
+def assign(values: dict[str, Any]) -> None:
+    """Makes new parameter values visible to this process and its children."""
+    _ASSIGNED.update(values)
+    for name, value in values.items():
+        text = json.dumps(value, ensure_ascii=False)
+        if name in os.environ and INPUTS.has(name):
+            os.environ[name] = value if isinstance(value, str) else text
+        for prefix in _PREFIXES:
+            set_variable(os.fsencode(prefix + name), os.fsencode(text))
+
+
+def reset() -> None:
+    """Discards everything that this process has read or assigned."""
+    INPUTS.clear()
+    for variable in [prefix + name for name in _ASSIGNED for prefix in _PREFIXES]:
+        os.environ.pop(variable, None)
+        _BASELINE.pop(os.fsencode(variable), None)
+    _ASSIGNED.clear()
+
+
+def set_in_environment() -> dict[str, str]:
+    """The unparsed parameters that user code has set through environment variables."""
+    found = {}
+    changed = variables(_ENCODED_PREFIXES, _BASELINE)
+    for prefix in _PREFIXES:
+        for variable, text in changed.items():
+            if variable.startswith(prefix):
+                name = variable[len(prefix) :]
+                if prefix != _PREFIXES[-1] and not INPUTS.has(name):
+                    name = name.lower()
+                found[name] = text
+    return found
+
+
+def assigned() -> dict[str, Any]:
+    """The parameters that this process has set so far."""
+    return {**_ASSIGNED, **{name: parse(text) for name, text in set_in_environment().items()}}
+
+
+def parse(text: str) -> Any:
+    """Parses a value as the worker does: as JSON if possible, except that `1e10` stays a string."""
+    try:
+        value = json.loads(text, parse_constant=_reject_constant)
+    except ValueError:
+        return text
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    looks_like_hash = is_number and re.search("[eE][0-9]", text)
+    return text if looks_like_hash else value
+
+
+def _reject_constant(text: str) -> NoReturn:
+    raise ValueError(text)
