@@ -11,7 +11,7 @@ use super::{
     ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
     ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
-    TaskCommand, TaskEnvironment, secrets,
+    TaskCommand, TaskEnvironment, ValueConversion, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -200,6 +200,12 @@ fn task_to_wire(task: &Task) -> wire::Task {
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
             preload: function.preload.clone(),
+            reuse: function.is_resident,
+            convert_values: match function.conversion {
+                ValueConversion::Text => None,
+                ValueConversion::All => Some(true),
+                ValueConversion::None => Some(false),
+            },
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
     };
@@ -336,6 +342,12 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
             preload: function.preload,
+            is_resident: function.reuse,
+            conversion: match function.convert_values {
+                None => ValueConversion::Text,
+                Some(true) => ValueConversion::All,
+                Some(false) => ValueConversion::None,
+            },
         })),
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),

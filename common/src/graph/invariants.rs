@@ -242,8 +242,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
         return if is_valid { Ok(()) } else { Err("invalid notebook path") };
     }
     if let TaskCommand::Python(function) = command {
-        let PythonFunction { path, interpreter, import_as, is_reducer, cold_start: _, preload } =
-            function;
+        let PythonFunction { path, interpreter, import_as, is_reducer, preload, .. } = function;
         let is_text = !path.trim().is_empty() && !path.contains('\0');
         let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
             && import_as.iter().all(|name| PythonFunction::is_identifier(name))

@@ -360,6 +360,21 @@ pub struct PythonFunction {
     pub cold_start: bool,
     /// Modules to preload before the fork, in addition to those that the worker chooses.
     pub preload: Vec<String>,
+    /// `reuse`: a resident process serves all attempts of this function in a run.
+    pub is_resident: bool,
+    pub conversion: ValueConversion,
+}
+
+/// Which arguments of a function are converted to the types of its annotations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ValueConversion {
+    /// Those that were written as text, and not returned by Python code.
+    #[default]
+    Text,
+    /// All, and results are converted to JSON, as in Magnus and runnable.
+    All,
+    /// None: `with` holds the exact arguments.
+    None,
 }
 
 impl PythonFunction {

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::{DataRef, display_path, is_plain_path};
+use dagmar_common::data::{DataRef, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand,
@@ -23,8 +23,8 @@ use super::shared_inputs::InputGuard;
 use crate::run_as;
 use crate::task::secrets::mask_path;
 
-/// The start of a [`Pickle`] as JSON.
-const PICKLE_PREFIX: &str = "{\"dagmar_pickle\": \"";
+/// The starts of a [`Pickle`] and of a [`ReturnedPath`] as JSON. They cannot occur in a string.
+const MARKER_PREFIXES: [&str; 2] = ["{\"dagmar_pickle\": \"", "{\"dagmar_path\": \""];
 
 /// The value with which a step announces an object in its scratch directory.
 #[derive(Deserialize)]
@@ -35,6 +35,18 @@ struct Pickle {
     type_name: String,
 }
 
+/// The value with which a step announces a file or directory.
+#[derive(Deserialize)]
+struct ReturnedPath {
+    #[serde(rename = "dagmar_path")]
+    path: PathBuf,
+    kind: String,
+}
+
+fn has_markers(value: &Value) -> bool {
+    MARKER_PREFIXES.iter().any(|prefix| value.raw_json().contains(prefix))
+}
+
 /// Whether a task declares that it returns something for the store.
 pub fn returns_data(task: &Task) -> bool {
     task.returns.iter().any(|it| it.kind == ReturnKind::Object || it.declared_type.is_data())
@@ -42,7 +54,7 @@ pub fn returns_data(task: &Task) -> bool {
 
 /// Whether an output may name something for the store.
 pub fn names_data(output: &OutputValue, kinds: &ParameterKinds) -> bool {
-    output.value.raw_json().starts_with(PICKLE_PREFIX) || kinds.kind(&output.key).is_data()
+    has_markers(&output.value) || kinds.kind(&output.key).is_data()
 }
 
 /// Turns the path of an input back into its reference, in outputs without a declared type. The path
@@ -108,8 +120,10 @@ impl Returner<'_> {
     ) -> Result<(), Error> {
         for OutputValue { key, value, .. } in outputs {
             let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
-            if value.raw_json().starts_with(PICKLE_PREFIX) {
-                *value = self.store_object(writer, name, value)?.to_value();
+            if has_markers(value) {
+                let mut json = value.to_json();
+                self.store_markers(writer, name, &mut json)?;
+                *value = Value::from_json(&json);
                 continue;
             }
             let kind = declared_kind(self.task, self.kinds, name);
@@ -122,14 +136,36 @@ impl Returner<'_> {
         Ok(())
     }
 
+    fn store_markers(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        name: &str,
+        json: &mut Json,
+    ) -> Result<(), Error> {
+        let reference = if let Ok(pickle) = Pickle::deserialize(&*json) {
+            self.store_object(writer, name, pickle)?
+        } else if let Ok(ReturnedPath { path, kind }) = ReturnedPath::deserialize(&*json) {
+            let kind = if kind == "dir" { ParameterKind::Dir } else { ParameterKind::File };
+            self.store_path(writer, name, kind, &path)?
+        } else {
+            let mut store = |child| self.store_markers(writer, name, child);
+            return match json {
+                Json::Array(items) => items.iter_mut().try_for_each(&mut store),
+                Json::Object(fields) => fields.values_mut().try_for_each(&mut store),
+                _ => Ok(()),
+            };
+        };
+        *json = reference.to_value().to_json();
+        Ok(())
+    }
+
     fn store_object(
         &self,
         writer: &mut OutputWriter<'_>,
         name: &str,
-        value: &Value,
+        Pickle { file, type_name }: Pickle,
     ) -> Result<DataRef, Error> {
-        let pickle = serde_json::from_str::<Pickle>(value.raw_json()).ok();
-        let Some(Pickle { file, type_name }) = pickle.filter(|it| is_plain_path(&it.file)) else {
+        let Some(file) = file.file_name() else {
             return Err(Error::new(Code::BadProject, format!("`{name}` is not a valid object")));
         };
         let location = self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))?;

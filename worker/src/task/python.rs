@@ -8,7 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dagmar_common::graph::{Notebook, PythonFunction, Task};
+use dagmar_common::graph::{
+    Notebook, ParameterKind, PythonFunction, ReturnKind, Task, ValueConversion,
+};
 use dagmar_common::ids::Digest;
 use dagmar_supervisor::packed::PackedStrings;
 
@@ -38,8 +40,10 @@ const PACKAGE: &[(&str, &str)] = &package![
     "compat/pipeline.py",
     "compat/steps.py",
     "errors.py",
+    "files.py",
     "names.py",
     "runtime/__init__.py",
+    "runtime/calls.py",
     "runtime/catalog.py",
     "runtime/coercion.py",
     "runtime/data.py",
@@ -69,6 +73,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/startup/sitecustomize.py",
     "runtime/step_api.py",
     "runtime/tracing.py",
+    "runtime/values.py",
     "sdk.py",
 ];
 
@@ -144,7 +149,11 @@ impl PythonSdk {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(PackedStrings, String)> {
-        let mode = if function.is_reducer { "reducer" } else { "function" };
+        let mode = match function.conversion {
+            _ if function.is_reducer => "reducer",
+            ValueConversion::None => "call",
+            ValueConversion::Text | ValueConversion::All => "function",
+        };
         let interpreter =
             self.interpreter(function.interpreter.as_deref(), task, directory, environment);
         let argv = [&function.path, &function.import_as.join(",")];
@@ -179,8 +188,11 @@ impl PythonSdk {
             && argv.push(mode.as_bytes())
             && arguments.iter().all(|word| argv.push(word.as_bytes()));
         for declared in &task.returns {
-            let kind =
-                if declared.declared_type.is_data() { "path" } else { declared.kind.as_str() };
+            let kind = match declared.declared_type {
+                ParameterKind::File | ParameterKind::Dir => "path",
+                ParameterKind::List if declared.kind == ReturnKind::Json => "list",
+                _ => declared.kind.as_str(),
+            };
             is_valid &= argv.push(format!("{}={kind}", declared.name).as_bytes());
         }
         is_valid.then(|| (argv, interpreter.display().to_string()))

@@ -129,6 +129,8 @@ fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
         import_as: defaults.import_as.clone(),
         is_reducer,
         cold_start: defaults.cold_start,
+        is_resident: defaults.is_resident && !is_reducer,
+        conversion: defaults.conversion,
         preload: defaults.preload.clone(),
     }))
 }

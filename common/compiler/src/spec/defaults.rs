@@ -1,7 +1,8 @@
 //! Task settings that steps inherit from their file: `env`, `shell`, `python`, `cache` and others.
 
 use dagmar_common::graph::{
-    CacheDefaults, PythonFunction, SecretSource, Shell, TaskEnvironment, is_env_name, is_image,
+    CacheDefaults, PythonFunction, SecretSource, Shell, TaskEnvironment, ValueConversion,
+    is_env_name, is_image,
 };
 use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
@@ -26,6 +27,9 @@ pub(crate) struct Defaults<'t> {
     pub cold_start: bool,
     /// Modules that are imported before Python functions are forked.
     pub preload: Vec<String>,
+    /// Python functions are served by resident processes.
+    pub is_resident: bool,
+    pub conversion: ValueConversion,
     /// The time limit of the enclosing branches, which caps that of each task.
     pub time_limit: Option<Span>,
     /// Where the secrets of tasks are looked up.
@@ -41,7 +45,12 @@ impl Defaults<'_> {
     /// The defaults of a file with `dag:`, whose functions import the API as Magnus or runnable.
     pub fn magnus() -> Self {
         let import_as = ["magnus", "runnable"].map(str::to_owned).into();
-        Defaults { is_magnus: true, import_as, ..Defaults::default() }
+        Defaults {
+            is_magnus: true,
+            import_as,
+            conversion: ValueConversion::All,
+            ..Defaults::default()
+        }
     }
 
     /// Returns these defaults for the tasks of a branch with this time limit.
@@ -83,6 +92,13 @@ impl Defaults<'_> {
                 }
                 _ => merged.cold_start = warm.boolean(report) == Some(false),
             }
+        }
+        if let Some(reuse) = fields.get("reuse").and_then(|field| field.boolean(report)) {
+            merged.is_resident = reuse;
+        }
+        if let Some(converts) = fields.get("convert_values").and_then(|field| field.boolean(report))
+        {
+            merged.conversion = if converts { ValueConversion::All } else { ValueConversion::None };
         }
         if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
             merged.shell = shell;

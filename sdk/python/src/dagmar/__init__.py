@@ -53,9 +53,11 @@ if TYPE_CHECKING:
         task,
     )
     from dagmar.errors import Error, PipelineError
+    from dagmar.files import Dir, File
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
+    "files": ["Dir", "File"],
     "errors": ["Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
@@ -91,8 +93,10 @@ __all__ = [
     "AsyncPythonTask",
     "Catalog",
     "Conditional",
+    "Dir",
     "Error",
     "Fail",
+    "File",
     "Loop",
     "Map",
     "NotFound",

@@ -140,6 +140,12 @@ pub const PIPELINE: Keys = Keys {
         .default("`true`")
         .guide("guides/python-steps"),
         key(
+            "convert_values",
+            Boolean,
+            "The default of `convert_values` for all Python functions. Under `dag`, it is `true`.",
+        )
+        .guide("get-started/from-magnus"),
+        key(
             "import_as",
             Either(&[Text, List(&Text)]),
             "The default of `import_as` for all Python functions. Under `dag`, it is `[magnus, \
@@ -414,6 +420,22 @@ pub const TASK: Keys = Keys {
              interpreter.",
         )
         .default("`true`")
+        .guide("guides/python-steps"),
+        key(
+            "reuse",
+            Boolean,
+            "Serve all calls of this Python function in a run from long-lived processes, so that \
+             what it loads stays in memory.",
+        )
+        .default("`false`")
+        .guide("guides/python-steps"),
+        key(
+            "convert_values",
+            Boolean,
+            "`true` converts all arguments of a Python function to their annotated types and its \
+             results to JSON, as Magnus and runnable do. `false` converts nothing. By default, \
+             only values that were written as text are converted.",
+        )
         .guide("guides/python-steps"),
         key(
             "import_as",

@@ -19,6 +19,7 @@ from dagmar.client import binary
 from dagmar.compat.steps import check_options
 from dagmar.errors import Error, PipelineError
 from dagmar.runtime import data, objects
+from dagmar.runtime.values import references
 
 if TYPE_CHECKING:
     from dagmar.compat.pipeline import Pipeline
@@ -134,7 +135,7 @@ class Run:
         These paths are temporary copies, which last until the program ends.
         """
         value = self._with_paths(self._expand(self.log["parameters"][name]))
-        hashes = [reference["sha256"] for reference in data.references(value)]
+        hashes = [reference["sha256"] for reference in references(value)]
         paths = dict(zip(hashes, self._download(hashes)))
         return data.replace_references(value, lambda it: _load_object(paths[it["sha256"]]))
 
@@ -181,15 +182,15 @@ class Run:
 
     def _with_paths(self, value: Any) -> Any:
         """Replaces file and directory values by copies, which last until the program ends."""
-        references: list[dict[str, Any]] = []
-        _replace_files(value, references.append)
-        if not references:
+        found: list[dict[str, Any]] = []
+        _replace_files(value, found.append)
+        if not found:
             return value
         directory = tempfile.mkdtemp(prefix="dagmar-")
         atexit.register(shutil.rmtree, directory, ignore_errors=True)
         command = ["catalog", "get-values", directory, *self._target_flags()]
-        binary.query(command, json.dumps(references))
-        names = (_decode_name(reference["name"]) for reference in references)
+        binary.query(command, json.dumps(found))
+        names = (_decode_name(reference["name"]) for reference in found)
         paths = (Path(directory, str(index), name) for index, name in enumerate(names))
         return _replace_files(value, lambda _: next(paths))
 

@@ -9,16 +9,12 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, BinaryIO
 
-from dagmar.runtime import objects
+from dagmar.runtime import objects, values
 from dagmar.runtime.parameters import INPUTS
-
-#: The key that marks a reference. Its value is `file`, `dir` or `object`.
-_REFERENCE_KEY = "dagmar_data"
-#: The key that marks an object of this step, which the worker stores when the step ends.
-_PICKLE_KEY = "dagmar_pickle"
+from dagmar.runtime.values import PICKLE_KEY, REFERENCE_KEY, references
 
 #: For how many seconds a step waits for its worker to restart.
 _RECONNECT_SECONDS = 120
@@ -49,14 +45,14 @@ def save_object(name: str, value: object) -> dict[str, str]:
     os.makedirs(directory, exist_ok=True)
     with open(os.path.join(directory, file_name), "wb") as file:
         objects.write(name, value, file)
-    return {_PICKLE_KEY: file_name, "type": f"{type(value).__module__}.{type(value).__qualname__}"}
+    return {PICKLE_KEY: file_name, "type": f"{type(value).__module__}.{type(value).__qualname__}"}
 
 
 def load_assigned(value: Any) -> Any:
     """The object that `save_object` returned `value` for, or else `value` itself."""
-    if not isinstance(value, dict) or _PICKLE_KEY not in value:
+    if not isinstance(value, dict) or PICKLE_KEY not in value:
         return value
-    with open(os.path.join(private_directory("objects"), value[_PICKLE_KEY]), "rb") as file:
+    with open(os.path.join(private_directory("objects"), value[PICKLE_KEY]), "rb") as file:
         return objects.read(file)
 
 
@@ -67,18 +63,31 @@ def load(name: str, is_argument: bool = False) -> Any:
     the step if this one cannot fetch the data.
     """
     stored = INPUTS.get(name)
-    if not kinds_in(name):
+    if not INPUTS.mentions(name, '"dagmar_'):
         return stored
-    loaded: dict[str, list[Any]] = {}
-    subject = "argument" if is_argument else "parameter"
-    for key, item in _provided(stored) or request(subject, name, _receive):
-        loaded.setdefault(key, []).append(item)
+    return values.decode(stored, _WorkerSource(name, stored, is_argument))
 
-    def take(reference: dict[str, Any]) -> Any:
-        items = loaded.get(_key(reference))
-        return items.pop() if items else reference
 
-    return replace_references(stored, take)
+class _WorkerSource:
+    """The data in one parameter, which is requested at once."""
+
+    def __init__(self, name: str, stored: Any, is_argument: bool) -> None:
+        self._is_argument = is_argument
+        self._received: dict[str, list[Any]] = {}
+        if any(references(stored)):
+            subject = "argument" if is_argument else "parameter"
+            for key, item in _provided(stored) or request(subject, name, _receive):
+                self._received.setdefault(key, []).append(item)
+
+    def parameter(self, name: str) -> Any:
+        return load(name, self._is_argument)
+
+    def path(self, reference: dict[str, Any]) -> Any:
+        if not (items := self._received.get(_key(reference))):
+            raise FetchError(f"not a valid reference to stored data: {reference}")
+        return items.pop()
+
+    pickle = path
 
 
 def _provided(value: Any) -> list[tuple[str, Any]]:
@@ -93,7 +102,7 @@ def _provided(value: Any) -> list[tuple[str, Any]]:
         reply = replies.get(_key(reference))
         if reply is None:
             return []
-        if reference[_REFERENCE_KEY] == "object":
+        if reference[REFERENCE_KEY] == "object":
             with open(path_in(reply), "rb") as file:
                 loaded.append(_receive(reply, file))
         else:
@@ -108,21 +117,13 @@ def names() -> list[str]:
 
 def kinds_in(name: str) -> set[str]:
     """The kinds of the references in a parameter."""
-    if not INPUTS.mentions(name, _REFERENCE_KEY):
+    if not INPUTS.mentions(name, REFERENCE_KEY):
         return set()
-    return {reference[_REFERENCE_KEY] for reference in references(INPUTS.get(name))}
-
-
-def references(value: Any) -> Iterator[dict[str, Any]]:
-    if _is_reference(value):
-        yield value
-    elif isinstance(value, (list, dict)):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from references(item)
+    return {reference[REFERENCE_KEY] for reference in references(INPUTS.get(name))}
 
 
 def replace_references(value: Any, replacement: Callable[[dict[str, Any]], Any]) -> Any:
-    if _is_reference(value):
+    if values.is_reference(value):
         return replacement(value)
     if isinstance(value, dict):
         return {key: replace_references(item, replacement) for key, item in value.items()}
@@ -131,24 +132,14 @@ def replace_references(value: Any, replacement: Callable[[dict[str, Any]], Any])
     return value
 
 
-def _is_reference(value: object) -> bool:
-    return (
-        isinstance(value, dict)
-        and value.get(_REFERENCE_KEY) in ("file", "dir", "object")
-        and "sha256" in value
-    )
-
-
 def _key(reference: dict[str, Any]) -> str:
-    return repr([reference.get(key) for key in (_REFERENCE_KEY, "sha256", "name", "executable")])
+    return repr([reference.get(key) for key in (REFERENCE_KEY, "sha256", "name", "executable")])
 
 
 def _receive(reply: dict[str, Any], file: BinaryIO | None) -> tuple[str, Any]:
     if file is not None:
-        return _key(reply["reference"]), objects.read(file)
-    from pathlib import Path
-
-    return _key(reply["reference"]), Path(path_in(reply))
+        return _key(reply["reference"]), objects.content_of(file)
+    return _key(reply["reference"]), path_in(reply)
 
 
 def path_in(reply: dict[str, Any]) -> str:

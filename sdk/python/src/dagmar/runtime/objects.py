@@ -63,14 +63,21 @@ def _write_with(library: Any, value: object, file: BinaryIO) -> None:
 
 def read(file: BinaryIO) -> Any:
     """Loads an object. Its buffers are copy-on-write, so changing them leaves the file intact."""
+    return parse(content_of(file))
+
+
+def content_of(file: BinaryIO) -> memoryview:
+    """A private copy or mapping of a file, which stays valid after the file is closed."""
     size = os.fstat(file.fileno()).st_size
     if size < _MAPPED_BYTES_MIN:
-        view = memoryview(bytearray(os.pread(file.fileno(), size, 0)))
-    else:
-        import mmap
+        return memoryview(bytearray(os.pread(file.fileno(), size, 0)))
+    import mmap
 
-        view = memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY))
-    end = size - _COUNT.size
+    return memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY))
+
+
+def parse(view: memoryview) -> Any:
+    end = len(view) - _COUNT.size
     (count,) = _COUNT.unpack(view[end:])
     parts = _PART.iter_unpack(view[end - count * _PART.size : end])
     stream, *buffers = (view[offset : offset + length] for offset, length in parts)

@@ -11,9 +11,20 @@ from types import FunctionType, ModuleType, TracebackType
 from typing import Any
 
 from dagmar.authoring import locations
-from dagmar.runtime import coercion, data, metrics, outputs, parameters, preload, snapshot, tracing
+from dagmar.runtime import (
+    calls,
+    coercion,
+    data,
+    metrics,
+    outputs,
+    parameters,
+    preload,
+    snapshot,
+    tracing,
+)
 from dagmar.runtime.parameters import ENVIRONMENT, INPUTS
 from dagmar.runtime.preload import PACKAGE_DIR
+from dagmar.runtime.values import Encoder
 
 _LIBRARY_DIR = os.path.dirname(PACKAGE_DIR)
 _SEARCH_PATH_VARIABLE = locations.SEARCH_PATH_VARIABLE.encode()
@@ -114,6 +125,23 @@ def _run_function(target: str, arguments: list[str]) -> None:
     outputs.append(_result_records(value, _parse_returns(arguments), target))
 
 
+def _run_call(target: str, arguments: list[str]) -> None:
+    function, returns = _resolve(target), _parse_returns(arguments)
+    function = calls.construct(function) if isinstance(function, type) else function
+    value = _call(function, *calls.arguments())
+    results = [value] if len(returns) == 1 else list(value) if returns else []
+    if len(results) != len(returns):
+        raise StepError(f"`{target}` returned {len(results)} values instead of {len(returns)}")
+    encoder, records = Encoder(data.private_directory("objects")), []
+    for (name, kind), result in zip(returns, results):
+        try:
+            encoded = (encoder.encode_items if kind == "list" else encoder.encode)(result, name)
+        except ValueError as error:
+            raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
+        records.append(outputs.record("return", name, encoded))
+    outputs.append(records)
+
+
 def _run_reducer(target: str, arguments: list[str]) -> None:
     function, takes_list = _resolve_reducer(target)
     results: list[tuple[str, str, Any]] = []
@@ -143,7 +171,12 @@ def _run_notebook(path: str, arguments: list[str]) -> None:
     outputs.append(records + (_result_records(values, returns, path) if returns else []))
 
 
-_MODES = {"function": _run_function, "reducer": _run_reducer, "notebook": _run_notebook}
+_MODES = {
+    "function": _run_function,
+    "call": _run_call,
+    "reducer": _run_reducer,
+    "notebook": _run_notebook,
+}
 
 
 def _parse_returns(declarations: list[str]) -> list[tuple[str, str]]:
