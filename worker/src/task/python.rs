@@ -27,6 +27,7 @@ macro_rules! package {
 const PACKAGE: &[(&str, &str)] = &package![
     "__init__.py",
     "authoring/__init__.py",
+    "authoring/definition.py",
     "authoring/locations.py",
     "authoring/yaml.py",
     "client/__init__.py",
