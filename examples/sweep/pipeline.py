@@ -1,43 +1,54 @@
-"""A hyperparameter sweep. `python pipeline.py` runs it."""
+"""A hyperparameter sweep. `python pipeline.py` or `dagmar run` runs it."""
 
-from dagmar import Catalog, Map, Pipeline, PythonTask, metric
+from dataclasses import dataclass
 
-# Functions are given by name, so that only the steps need scikit-learn.
-prepare = PythonTask(
-    "prepare",
-    "steps.prepare",
-    description="Split the data and expand the grid.",
-    returns=["candidates"],
-    catalog=Catalog(put=["out/train.npz", "out/test.npz"]),
-)
-fit = PythonTask(
-    "fit",
-    "steps.fit",
-    description="Cross-validate one candidate.",
-    returns=[metric("cv_accuracy"), "cv_std"],
-    catalog=Catalog(get=["out/train.npz"]),
-)
-refit = PythonTask(
-    "refit",
-    "steps.refit",
-    description="Train and test the best candidate.",
-    returns=["best", metric("test_accuracy")],
-    catalog=Catalog(get=["out/train.npz", "out/test.npz"], put=["out/model.joblib"]),
-)
-report = PythonTask(
-    "report",
-    "steps.report",
-    description="Rank the candidates in a table and a chart.",
-    catalog=Catalog(put=["out/report.md", "out/chart.png"]),
-)
+import dagmar as dg
+from sklearn.datasets import make_classification
+from sklearn.model_selection import cross_val_score, train_test_split
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from sklearn.svm import SVC
 
-pipeline = Pipeline(
-    [prepare, Map("each", fit, iterate_on="candidates", iterate_as="candidate"), refit, report],
-    name="sweep",
-    parameters={"grid": {"C": [0.1, 1, 10], "gamma": [0.002, 0.02, 0.2]}, "seed": 0},
-    python={"requirements": "requirements.txt"},
-)
+
+@dataclass
+class Trial:
+    C: float
+    gamma: float
+    accuracy: float
+
+
+def make_model(C: float, gamma: float):
+    return make_pipeline(StandardScaler(), SVC(C=C, gamma=gamma))
+
+
+@dg.task(cache=True)
+def load(seed: int):
+    x, y = make_classification(n_samples=1500, n_informative=10, n_classes=3, random_state=seed)
+    x_train, x_test, y_train, y_test = train_test_split(x, y, stratify=y, random_state=seed)
+    return (x_train, y_train), (x_test, y_test)
+
+
+@dg.task(cache=True, reuse=True)
+def fit(train, C: float, gamma: float) -> Trial:
+    accuracy = cross_val_score(make_model(C, gamma), *train, cv=5).mean()
+    dg.log(cv_accuracy=accuracy)
+    return Trial(C, gamma, accuracy)
+
+
+@dg.task
+def refit(trials: list[Trial], train, test):
+    best = max(trials, key=lambda trial: trial.accuracy)
+    model = make_model(best.C, best.gamma).fit(*train)
+    return {"C": best.C, "gamma": best.gamma, "accuracy": model.score(*test), "model": model}
+
+
+@dg.pipeline
+def sweep(Cs: list[float] = [0.1, 1, 10], gammas: list[float] = [0.002, 0.02, 0.2], seed: int = 0):
+    """Finds the best support vector machine in a grid."""
+    train, test = load(seed)
+    trials = fit.map(dg.grid(C=Cs, gamma=gammas), train=train, allow_failures=True)
+    return refit(trials, train, test)
+
 
 if __name__ == "__main__":
-    run = pipeline.run()
-    print(f"best: {run['best']}, test accuracy: {run['test_accuracy']:.3f}")
+    print("best: C={C}, gamma={gamma}, test accuracy: {accuracy:.3f}".format(**sweep.run().result))

@@ -1,5 +1,5 @@
 //! Runs the README of each larger example in a copy of its directory: first locally, then on a
-//! development cluster. Dagmar installs the example's requirements from the package index.
+//! development cluster. The example's requirements are installed from the package index.
 
 use crate::support::docs::{Terminal, blocks};
 use crate::support::repository;
@@ -36,6 +36,15 @@ fn run_example(name: &str) {
     };
 
     enter_copy(&terminal, name, "local");
+    // Dagmar installs the requirements of a YAML pipeline, but a program needs them to start.
+    if terminal.project.path("local/pipeline.py").exists() {
+        terminal.run_script(name, "python3 -m venv ../venv");
+        let bin = terminal.project.path("venv/bin");
+        for program in ["python3", "pip"] {
+            terminal.install(program, &format!("exec {} \"$@\"", bin.join(program).display()));
+        }
+        run_blocks_named("install");
+    }
     terminal.run_page(&page, text);
 
     enter_copy(&terminal, name, "cluster");

@@ -29,17 +29,15 @@ def cases(*names: str) -> list[Case]:
 COMMON_CASES = cases("hello", "fan", "chain", "model", "frame", "files", "files-many", "files-map")
 
 DAGMAR_CASES = [
-    *cases("hello", "fan", "chain"),
-    Case("model", reduced_size=6),
-    *cases("frame", "files", "files-many", "files-map", "edit"),
-    *cases("model/warm", "model/batch"),
+    *COMMON_CASES,
+    *cases("edit", "fan/fresh", "chain/fresh"),
 ]
 
 ENGINES = {
     "dagmar": Engine(
         title="Dagmar, local",
         program="dagmar",
-        cases=[*DAGMAR_CASES, *cases("files/shared", "files-many/shared", "files-map/shared")],
+        cases=[*DAGMAR_CASES, *cases("files/shared", "files-many/shared")],
     ),
     "dagmar-cluster": Engine(
         title="Dagmar, 3 coordinators",

@@ -1,11 +1,9 @@
 """The workloads on Dagmar: on the cluster at DAGMAR_ADDR if it is set, otherwise locally."""
 
-import json
 import os
 import sys
-import threading
 
-from dagmar import Catalog, Map, Parallel, Pipeline, PythonTask, directory, pickled
+import dagmar as dg
 
 import harness
 import work
@@ -15,106 +13,108 @@ CLUSTER = os.environ.get("DAGMAR_ADDR")
 # Provides modules that are installed on the workers instead of being sent with the project.
 INSTALLED = {"PYTHONPATH": os.path.expanduser("~/installed")}
 
-
-def run(steps, parameters, **options):
-    pipeline = Pipeline(steps, parameters=parameters, **options)
-    return pipeline.run(on=CLUSTER) if CLUSTER else pipeline.run(jobs=2)
-
-
-def map_step(function, **options):
-    item = PythonTask("item", function, returns=["ys"], **options)
-    return Map("each", item, iterate_on="xs", iterate_as="x")
+add = dg.task(work.add, reuse=True)
+total = dg.task(work.total)
+make_array = dg.task(work.make_array)
+sum_array = dg.task(work.sum_array)
+write_files = dg.task(work.write_files)
+read_files = dg.task(work.read_files)
+stamp = dg.task(work.stamp, cache=True)
 
 
-def total_step():
-    return PythonTask("total", work.total, returns=["sum"])
+@dg.task
+class Predict:
+    def __init__(self):
+        self.model = work.Model()
+
+    def __call__(self, x):
+        return self.model.apply(x)
 
 
-def write_step(**options):
-    return PythonTask("write", work.write_files, returns=["xs"], **options)
+@dg.task
+def write_directory(n) -> dg.Dir:
+    work.write_files(n)
+    return dg.Dir("data")
 
 
-def read_step(**options):
-    return PythonTask("read", work.read_files, returns=["sum"], **options)
+@dg.task(reuse=True)
+def read_path(path: dg.File):
+    content = path.read_bytes()
+    assert len(content) == work.FILE_BYTES
+    return int(content[:10])
 
 
-def four_readers(function, **options):
-    readers = {f"b{i}": PythonTask("sum", function, returns=[f"y{i}"], **options) for i in range(4)}
-    return Parallel("readers", branches=readers)
+@dg.task(cache=True)
+def last(stamps):
+    return work.stamp(stamps), 1000  # EDIT
 
 
-def sum_branches(result):
-    return sum(value for name, value in result.parameters.items() if name.startswith("y"))
+def run(body):
+    pipeline = dg.pipeline(body, name="bench")
+    return (pipeline.run(on=CLUSTER) if CLUSTER else pipeline.run(jobs=2)).result
+
+
+def repeat(task, n, value):
+    for _ in range(n):
+        value = task(value)
+    return value
 
 
 @case("hello", "chain")
 def chain(n):
-    return run([PythonTask(f"s{i}", work.add, returns=["x"]) for i in range(n)], {"x": 0})["x"]
+    return run(lambda: repeat(add, n, 0))
+
+
+@case("chain/fresh")
+def chain_fresh(n):
+    return run(lambda: repeat(add.options(reuse=False), n, 0))
 
 
 @case("fan")
 def fan(n):
-    return run([map_step(work.add), total_step()], {"xs": list(range(n))})["sum"]
+    return run(lambda: total(add.map(range(n))))
+
+
+@case("fan/fresh")
+def fan_fresh(n):
+    return run(lambda: total(add.options(reuse=False).map(range(n))))
 
 
 @case("model")
 def model(n):
-    return harness.model_result(run([map_step(work.predict)], {"xs": list(range(n))})["ys"])
-
-
-@case("model/warm")
-def model_warm(n):
-    """The model loads when its module is imported, and `warm` imports it before forking."""
-    module, options = ("installed_model", {"env": INSTALLED}) if CLUSTER else ("warm_model", {})
-    result = run([map_step(f"{module}:predict")], {"xs": list(range(n))}, warm=[module], **options)
-    return harness.model_result(result["ys"])
-
-
-@case("model/batch")
-def model_batch(n):
-    half = PythonTask("half", work.predict_all, returns=["ys"])
-    each = Map("each", half, iterate_on="all", iterate_as="xs", batch=(n + 1) // 2)
-    result = run([each], {"all": list(range(n))})
-    return harness.model_result([y for ys in result["ys"] for y in ys])
+    return harness.model_result(run(lambda: Predict().map(range(n))))
 
 
 @case("frame")
 def frame(n):
-    make = PythonTask("make", work.make_array, returns=[pickled("array")])
-    return sum_branches(run([make, four_readers(work.sum_array)], {"n": n}))
+    def body():
+        array = make_array(n)
+        return [sum_array(array) for _ in range(4)]
+
+    return sum(run(body))
 
 
 @case("files", "files-many")
 def files(n):
-    steps = [write_step(catalog=Catalog(put=["data"])), read_step(catalog=Catalog(get=["data"]))]
-    return run(steps, {"n": n})["sum"]
+    write = write_files.options(catalog={"put": ["data"]})
+    read = read_files.options(catalog={"get": ["data"]})
+    return run(lambda: read(write(n)))
 
 
 @case("files/shared", "files-many/shared")
 def files_shared(n):
     """Leaves the files in the shared directory, as the other engines do."""
-    return run([write_step(), read_step()], {"n": n})["sum"]
+    return run(lambda: read_files(write_files(n)))
 
 
 @case("files-map")
 def files_map(n):
-    write = PythonTask("write", "variants:write_directory", returns=[directory("data")])
-    item = PythonTask("item", "variants:read_path", returns=["ys"])
-    each = Map("each", item, iterate_on="data", iterate_as="path")
-    return run([write, each, total_step()], {"n": n})["sum"]
-
-
-@case("files-map/shared")
-def files_map_shared(n):
-    return run([write_step(), map_step(work.read_file), total_step()], {"n": n})["sum"]
+    return run(lambda: total(read_path.map(write_directory(n).glob("*"))))
 
 
 @case("edit")
 def edit(n):
-    steps = [PythonTask(f"s{i}", work.stamp, returns=["stamps"], cache=True) for i in range(n - 1)]
-    last = PythonTask("last", "last:last", returns=["stamps", "constant"], cache=True)
-    result = run([*steps, last], {"stamps": []})
-    return harness.edit_result(result["stamps"], result["constant"])
+    return harness.edit_result(*run(lambda: last(repeat(stamp, n - 1, []))))
 
 
 @case("runs")
@@ -122,6 +122,8 @@ def runs(n):
     """Submits runs of an installed function through the JSON API."""
     import base64
     import http.client
+    import json
+    import threading
 
     with open(os.environ["DAGMAR_TOKEN_FILE"]) as file:
         token = file.read().strip()
@@ -164,10 +166,7 @@ def runs(n):
 
 @case("runs/sdk")
 def runs_sdk(n):
-    def run_once(x):
-        return run([PythonTask("add", work.add, returns=["y"])], {"x": x})["y"]
-
-    return harness.measure_runs(run_once, n)
+    return harness.measure_runs(lambda x: run(lambda: add(x)), n)
 
 
 if __name__ == "__main__":
