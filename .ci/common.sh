@@ -80,6 +80,15 @@ install_s3_server() {
   export DAGMAR_S3=$scratch/s3/gofakes3
 }
 
+install_uv() {
+  if has uv; then return; fi
+  python3 -m venv "$scratch/uv"
+  "$scratch/uv/bin/pip" install --quiet uv
+  mkdir "$scratch/uv/program"
+  ln -s "$scratch/uv/bin/uv" "$scratch/uv/program/uv"
+  PATH=$PATH:$scratch/uv/program
+}
+
 install_system_test_tools() {
   apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
     psql:postgresql chromedriver:chromium chromedriver:chromium-driver systemd-analyze:systemd \
@@ -87,13 +96,7 @@ install_system_test_tools() {
   # Debian ships the venv module separately.
   python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
   install_s3_server
-  if ! has uv; then
-    python3 -m venv "$scratch/uv"
-    "$scratch/uv/bin/pip" install --quiet uv
-    mkdir "$scratch/uv/program"
-    ln -s "$scratch/uv/bin/uv" "$scratch/uv/program/uv"
-    PATH=$PATH:$scratch/uv/program
-  fi
+  install_uv
   if [ -z "${DAGMAR_AXE:-}" ]; then
     (cd "$scratch" && tar -xzf "$(npm pack --silent axe-core@4.14.1)")
     export DAGMAR_AXE=$scratch/package/axe.min.js

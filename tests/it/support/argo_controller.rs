@@ -2,6 +2,7 @@
 //! pod in its own directory.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::process::Stdio;
 
 use serde_json::{Value as Json, json};
@@ -33,6 +34,8 @@ pub struct FakeArgoController<'a> {
     pub failing_pods: Vec<String>,
     /// The Secrets of Kubernetes, as `NAME/KEY`.
     pub secrets: Values,
+    /// Where pods look for programs.
+    pub path: OsString,
 }
 
 impl<'a> FakeArgoController<'a> {
@@ -62,6 +65,7 @@ impl<'a> FakeArgoController<'a> {
             pods,
             failing_pods,
             secrets: Values::new(),
+            path: std::env::var_os("PATH").unwrap_or_default(),
         }
     }
 
@@ -192,7 +196,7 @@ impl<'a> FakeArgoController<'a> {
         let argv: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
         let mut command = self.project.command(&argv);
         command.env_clear().current_dir(&pod_dir).stdin(Stdio::null());
-        command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        command.env("PATH", &self.path);
         for variable in list(&container["env"]) {
             let secret = &variable["valueFrom"]["secretKeyRef"];
             let value = match secret["name"].as_str() {
