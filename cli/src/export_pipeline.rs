@@ -85,6 +85,12 @@ pub fn export(
             "`cache` has no effect on {engine}: its steps are traced, and always run"
         ));
     }
+    if decoded.tasks.iter().any(|task| task.resident_function().is_some()) {
+        let engine = engine.name();
+        session.notices().info(format!(
+            "`reuse` has no effect on {engine}: each item runs in a container of its own"
+        ));
+    }
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);

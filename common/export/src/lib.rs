@@ -92,9 +92,6 @@ pub trait Exporter {
                     NodeKind::Composite(item) if graph.composite(item).is_dynamic() => {
                         Some(GENERATED)
                     }
-                    NodeKind::Composite(item) if graph.composite(item).allowance().is_some() => {
-                        Some(ALLOW_FAILURES)
-                    }
                     NodeKind::Composite(item) => {
                         self.check_composite(graph.composite(item), request.store)
                     }
@@ -133,10 +130,6 @@ const APPROVAL: Limitation = Limitation {
 const EXECUTOR: Limitation = Limitation {
     reason: "was compiled for an executor plugin",
     help: "export the pipeline file instead of its compiled graph",
-};
-const ALLOW_FAILURES: Limitation = Limitation {
-    reason: "has `allow_failures`",
-    help: "handle the failure inside the branch with `on_failure`, so that the item succeeds",
 };
 const GENERATED: Limitation = Limitation {
     reason: "runs steps that are generated at run time",

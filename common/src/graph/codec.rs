@@ -199,7 +199,6 @@ fn task_to_wire(task: &Task) -> wire::Task {
             import_as: function.import_as.clone(),
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
-            preload: function.preload.clone(),
             reuse: function.is_resident,
             convert_values: match function.conversion {
                 ValueConversion::Text => None,
@@ -341,7 +340,6 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             import_as: function.import_as,
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
-            preload: function.preload,
             is_resident: function.reuse,
             conversion: match function.convert_values {
                 None => ValueConversion::Text,

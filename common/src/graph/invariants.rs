@@ -217,6 +217,9 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if task.mutex.as_ref().is_some_and(|name| !is_mutex_name(name) || !task.guarantees.exclusive) {
         return Err("the mutex name is invalid, or the task is not exclusive");
     }
+    if task.guarantees.exclusive && task.resident_function().is_some() {
+        return Err("an exclusive task cannot reuse its process");
+    }
     if task.resources.cpu_millis == 0 { Err("the CPU request is zero") } else { Ok(()) }
 }
 
@@ -242,11 +245,10 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
         return if is_valid { Ok(()) } else { Err("invalid notebook path") };
     }
     if let TaskCommand::Python(function) = command {
-        let PythonFunction { path, interpreter, import_as, is_reducer, preload, .. } = function;
+        let PythonFunction { path, interpreter, import_as, is_reducer, .. } = function;
         let is_text = !path.trim().is_empty() && !path.contains('\0');
         let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
             && import_as.iter().all(|name| PythonFunction::is_identifier(name))
-            && preload.iter().all(|name| PythonFunction::is_module(name))
             && (PythonFunction::is_path(path)
                 || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
             && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;

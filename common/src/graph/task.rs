@@ -74,6 +74,16 @@ impl Task {
         self.trace || self.cache.is_some()
     }
 
+    /// The path of the task's Python function, if it has `reuse`.
+    pub fn resident_function(&self) -> Option<&str> {
+        match &self.function {
+            Function::Process(TaskCommand::Python(function)) if function.is_resident => {
+                Some(&function.path)
+            }
+            _ => None,
+        }
+    }
+
     /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {
@@ -358,8 +368,6 @@ pub struct PythonFunction {
     pub is_reducer: bool,
     /// Whether the function always gets a fresh interpreter instead of a fork of a warm one.
     pub cold_start: bool,
-    /// Modules to preload before the fork, in addition to those that the worker chooses.
-    pub preload: Vec<String>,
     /// `reuse`: a resident process serves all attempts of this function in a run.
     pub is_resident: bool,
     pub conversion: ValueConversion,

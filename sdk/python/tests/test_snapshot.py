@@ -21,8 +21,8 @@ def without_notes(log: str) -> str:
     return "".join(line for line in log.splitlines(keepends=True) if NOTE not in line)
 
 
-@pytest.mark.parametrize("warm", [False, True, ["helper"]], ids=["cold", "warm", "preloaded"])
-def test_edits_during_a_run_are_not_imported(project: Project, warm: object) -> None:
+@pytest.mark.parametrize("warm", [False, True], ids=["cold", "warm"])
+def test_edits_during_a_run_are_not_imported(project: Project, warm: bool) -> None:
     project.copy_fixture("edited")
     project.write("helper.py", HELPER)
     project.write("package/__init__.py", "PARENT = 'old'")
@@ -35,9 +35,7 @@ def test_edits_during_a_run_are_not_imported(project: Project, warm: object) -> 
     steps = {
         "warmup": warmup,
         "wait": call("wait", after="warmup"),
-        # A server that has preloaded the module is replaced, and imports the edited one.
-        "again": {**warmup, "needs": ["wait"]},
-        "report": call("report", after="again"),
+        "report": call("report", after="wait"),
         "package": call("import_package", after="report"),
         "generate": call("generate", after="package"),
         "generated": call("import_generated", after="generate"),

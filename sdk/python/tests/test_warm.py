@@ -93,12 +93,6 @@ def test_fast_import_matches_a_regular_import(project: Project) -> None:
     assert project.logs("raise").count('File "') == 2
 
 
-def test_preloaded_program_does_not_start_a_run(project: Project) -> None:
-    steps = {"report": call("preloaded_program.report")}
-    project.run(warm_pipeline(steps, "preloaded_program", warm=["preloaded_program"]))
-    assert project.logs("report") == "True\n"
-
-
 def test_forks_have_their_own_random_numbers_and_variables(project: Project) -> None:
     project.write(
         "site-packages/library.py",

@@ -96,6 +96,11 @@ impl Step {
         Step(Keys::default()).with("command", argv.into_iter().collect::<Vec<_>>())
     }
 
+    /// Calls a Python function, such as `model:predict`.
+    pub fn python(function: &str) -> Self {
+        Step(Keys::default()).with("command_type", "python").with("command", function)
+    }
+
     /// Runs `steps` once for each element or file of the parameter `list`, passed as `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
         let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
@@ -176,6 +181,12 @@ impl Step {
         self.with("trace", is_traced)
     }
 
+    /// Serves all calls of a Python function in a run from long-lived processes.
+    #[must_use]
+    pub fn reuse(self, is_reused: bool) -> Self {
+        self.with("reuse", is_reused)
+    }
+
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `when` and so on.
     #[must_use]
     pub fn with(self, key: &str, value: impl Into<Json>) -> Self {
@@ -195,6 +206,12 @@ mod tests {
     fn the_parameters_of_a_step_become_its_with() {
         let step = Step::shell("fit").parameters([("df", json!("$train")), ("rate", json!(0.1))]);
         assert_eq!(step.0.to_json(), r#"{"command":"fit","with":{"df":"$train","rate":0.1}}"#);
+    }
+
+    #[test]
+    fn a_python_step_can_reuse_its_process() {
+        let expected = r#"{"command_type":"python","command":"model:predict","reuse":true}"#;
+        assert_eq!(Step::python("model:predict").reuse(true).0.to_json(), expected);
     }
 
     #[test]

@@ -32,7 +32,7 @@ DAGMAR_CASES = [
     *cases("hello", "fan", "chain"),
     Case("model", reduced_size=6),
     *cases("frame", "files", "files-many", "files-map", "edit"),
-    *cases("model/warm", "model/batch"),
+    *cases("model/batch"),
 ]
 
 ENGINES = {

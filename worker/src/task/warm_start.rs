@@ -70,15 +70,10 @@ impl ColdSteps {
         argv.push(
             python.library().join("dagmar/runtime/forkserver/main.py").as_os_str().as_bytes(),
         );
-        let mut extra_arguments = PackedStrings::new();
         // The project in a copy changes with each trial.
-        extra_arguments.push(if is_copy { b"" } else { project.as_os_str().as_bytes() });
-        function.preload.iter().for_each(|module| {
-            extra_arguments.push(module.as_bytes());
-        });
+        let shared_project = if is_copy { b"" } else { project.as_os_str().as_bytes() };
         // Each combination of settings has its own file.
-        let mut key =
-            [argv.view().bytes(), extra_arguments.view().bytes(), changes.view().bytes()].concat();
+        let mut key = [argv.view().bytes(), shared_project, b"\0", changes.view().bytes()].concat();
         if interpreter.is_relative() {
             // Above their own directories, all copies find the same files.
             let top = if is_copy { project } else { Path::new("") };
@@ -87,9 +82,7 @@ impl ColdSteps {
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
         let file = python.library().with_file_name(name);
         argv.push(file.as_os_str().as_bytes());
-        extra_arguments.view().iter().for_each(|word| {
-            argv.push(word.to_bytes());
-        });
+        argv.push(shared_project);
         additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
         batch.push(&Request::Fork {
             fence: start.fence.0,

@@ -258,6 +258,11 @@ codes! {
     /// computed with another value.
     UnkeyedVariable = "E0221",
         fix: "Use a parameter instead, such as a map's `index_as`, or set `cache: false`.";
+
+    /// A step has `reuse`, but runs in a container or under an executor plugin, where each attempt
+    /// starts a new process.
+    IneffectiveReuse = "E0228",
+    fix: "Remove `reuse`, and use `batch` on the map to do more work in each process.";
 }
 
 impl DiagnosticCode {

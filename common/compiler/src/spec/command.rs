@@ -131,7 +131,6 @@ fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
         cold_start: defaults.cold_start,
         is_resident: defaults.is_resident && !is_reducer,
         conversion: defaults.conversion,
-        preload: defaults.preload.clone(),
     }))
 }
 

@@ -25,8 +25,6 @@ pub(crate) struct Defaults<'t> {
     pub import_as: Vec<String>,
     /// Each Python function gets a fresh interpreter instead of a fork.
     pub cold_start: bool,
-    /// Modules that are imported before Python functions are forked.
-    pub preload: Vec<String>,
     /// Python functions are served by resident processes.
     pub is_resident: bool,
     pub conversion: ValueConversion,
@@ -78,20 +76,11 @@ impl Defaults<'_> {
                 _ => (read_path(field, report).or(merged.python), None),
             };
         }
-        let names = fields.get("import_as");
-        if let Some(names) =
-            names.and_then(|names| read_names(names, PythonFunction::is_identifier, report))
-        {
+        if let Some(names) = fields.get("import_as").and_then(|field| read_names(field, report)) {
             merged.import_as = names;
         }
-        if let Some(warm) = fields.get("warm") {
-            match warm.value.view() {
-                View::List(_) => {
-                    let modules = read_names(warm, PythonFunction::is_module, report);
-                    (merged.cold_start, merged.preload) = (false, modules.unwrap_or_default());
-                }
-                _ => merged.cold_start = warm.boolean(report) == Some(false),
-            }
+        if let Some(warm) = fields.get("warm").and_then(|field| read_warm(field, report)) {
+            merged.cold_start = !warm;
         }
         if let Some(reuse) = fields.get("reuse").and_then(|field| field.boolean(report)) {
             merged.is_resident = reuse;
@@ -185,12 +174,18 @@ pub fn names_interpreter(field: Field<'_>) -> bool {
     }
 }
 
+fn read_warm(field: Field<'_>, report: &mut Report<'_>) -> Option<bool> {
+    if let View::List(_) = field.value.view() {
+        let message = "`warm` must be true or false, found a list";
+        let help = "to load a module once for many calls, set `reuse: true` on the step";
+        report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
+        return None;
+    }
+    field.boolean(report)
+}
+
 /// Reads one name or a list of names of Python modules.
-fn read_names(
-    field: Field<'_>,
-    is_name: impl Fn(&str) -> bool,
-    report: &mut Report<'_>,
-) -> Option<Vec<String>> {
+fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
     let items: Vec<_> = match field.value.view() {
         View::List(list) => list.iter().collect(),
         _ => vec![field.value],
@@ -198,7 +193,7 @@ fn read_names(
     let mut names = Vec::new();
     for value in items {
         let name = Field { key: field.key, value }.text(report)?;
-        if !is_name(name.value) {
+        if !PythonFunction::is_identifier(name.value) {
             let message = format!("invalid Python module name `{}`", sanitize(name.value));
             report.error(DiagnosticCode::Command, name.span, message).help("for example, `magnus`");
             return None;

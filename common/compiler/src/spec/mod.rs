@@ -22,6 +22,7 @@ pub(crate) mod plugin;
 mod python;
 mod retry_and_limits;
 pub(crate) mod returns;
+mod reuse;
 mod schedule;
 pub(crate) mod secrets;
 mod step;

@@ -9,7 +9,7 @@ use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
 use super::{
     ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, cache, catalog, command, composite,
-    magnus_requests, retry_and_limits, returns, secrets,
+    magnus_requests, retry_and_limits, returns, reuse, secrets,
 };
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -72,6 +72,9 @@ pub(crate) fn read<'t>(
     };
     let configuration = report.configuration.clone();
     configuration.apply(name.value, &mut step.kind, &fields, report);
+    if let StepKind::Task(task) = &step.kind {
+        reuse::warn_if_ineffective(task, &fields, report);
+    }
     step.references = arguments::references(&step.kind, &fields, name.span);
     step
 }
@@ -233,6 +236,9 @@ fn read_task<'t>(
         keep: patterns("keep", report),
         ..policy
     };
+    if settings.is_resident {
+        reuse::check(&task, fields, report);
+    }
     cache::apply(settings.caching, fields, &mut task, report);
     StepKind::Task(Box::new(task))
 }

@@ -78,21 +78,22 @@ fn python_functions_are_recognized_and_validated() {
 }
 
 #[test]
-fn warm_selects_forking_and_preloaded_modules() {
+fn warm_selects_forking() {
     let warm = |text: &str| match &graph(text).tasks[0].function {
-        Function::Process(TaskCommand::Python(function)) => {
-            (!function.cold_start, function.preload.clone())
-        }
-        _ => (false, Vec::new()),
+        Function::Process(TaskCommand::Python(function)) => !function.cold_start,
+        other => panic!("{other:?}"),
     };
     let step = "command_type: python, command: a.b";
     let all = |yaml: &str, own: &str| warm(&format!("{yaml}steps: {{a: {{{step}{own}}}}}\n"));
-    assert_eq!(all("", ""), (true, vec![]));
-    assert_eq!(all("warm: false\n", ""), (false, vec![]));
-    assert_eq!(all("warm: false\n", ", warm: true"), (true, vec![]));
-    assert_eq!(all("warm: true\n", ", warm: false"), (false, vec![]));
-    let named = ["pandas".to_owned(), "a.b-c".to_owned()];
-    assert_eq!(all("warm: [pandas, a.b-c]\n", ""), (true, named.to_vec()));
+    assert!(all("", ""));
+    assert!(!all("warm: false\n", ""));
+    assert!(all("warm: false\n", ", warm: true"));
+    assert!(!all("warm: true\n", ", warm: false"));
+    check(
+        "warm: [model]\nsteps: {a: {command: x.y, command_type: python}}\n",
+        &["1:1 E0104 `warm` must be true or false, found a list (to load a module once for many \
+           calls, set `reuse: true` on the step)"],
+    );
     check(
         "steps:\n  a: {command: x.y, command_type: python, warm: maybe}\n",
         &["2:49 E0104 `warm` must be true or false, found a string"],
@@ -102,6 +103,49 @@ fn warm_selects_forking_and_preloaded_modules() {
         &["2:19 E0124 `warm` applies only to Python functions, not to shell commands (add \
            `command_type: python`, or put the interpreter in `command`)"],
     );
+}
+
+#[test]
+fn reuse_needs_a_python_function_that_is_not_exclusive() {
+    let step = |keys: &str| format!("steps:\n  a: {{reuse: true, {keys}}}\n");
+    let function = |keys: &str| step(&format!("command_type: python, command: a.b, {keys}"));
+    for keys in ["exclusive: false", "idempotent: false"] {
+        assert_eq!(graph(&function(keys)).tasks[0].resident_function(), Some("a.b"));
+    }
+    check(
+        &function("exclusive: true"),
+        &["2:7 E0124 `reuse` cannot be combined with `exclusive` (remove `reuse`, so that each \
+           attempt has a process of its own, or remove `exclusive`)"],
+    );
+    check(
+        &function("mutex: gpu"),
+        &["2:7 E0124 `reuse` cannot be combined with `mutex` (remove `reuse`, or limit \
+           concurrency with `resources` or a map's `max_parallel` instead of `mutex`)"],
+    );
+    for keys in ["command: x", "command_type: notebook, command: a.ipynb"] {
+        check(
+            &step(keys),
+            &["2:7 E0124 `reuse` applies only to Python functions (remove `reuse`, or move the \
+               code into a function with `command_type: python`)"],
+        );
+    }
+    graph("steps: {a: {command: x, reuse: false, exclusive: true}}");
+}
+
+#[test]
+fn reuse_in_a_container_is_a_warning() {
+    check(
+        "container: tools\nsteps:\n  a: {reuse: true, command_type: python, command: a.b}\n",
+        &["3:7 E0228 `reuse` has no effect in a container (each attempt starts a new process; use \
+           `batch` on the map to do more work in each)"],
+    );
+}
+
+#[test]
+fn a_graph_with_an_exclusive_resident_function_does_not_verify() {
+    let mut graph = graph("steps: {a: {reuse: true, command_type: python, command: a.b}}");
+    graph.tasks[0].guarantees.exclusive = true;
+    assert!(graph.verify().is_err());
 }
 
 #[test]

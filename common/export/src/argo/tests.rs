@@ -75,6 +75,18 @@ steps:
     assert_eq!(dependencies(text), expected);
 }
 
+/// Argo sees a failed item as a failed map, so it must not decide whether the next step runs.
+#[test]
+fn the_step_after_a_map_with_allowed_failures_starts_after_any_result() {
+    let text = "
+steps:
+  m: {type: map, matrix: {a: [1, 2]}, allow_failures: all, branch: {steps: {a: {command: x}}}}
+  best: {command: x, needs: [m]}
+";
+    let expected = "m: -\nbest: (m.Succeeded || m.Failed || m.Errored || m.Skipped || m.Omitted)";
+    assert_eq!(dependencies(text), expected);
+}
+
 #[test]
 fn a_step_selects_an_override() {
     let options = "node_selector: {disk: slow}, overrides: {big: {image: cuda, node_selector: \

@@ -126,12 +126,14 @@ steps:
 }
 
 #[test]
-fn matrices_and_batches_are_exported_but_allowed_failures_are_not() {
+fn matrices_batches_and_allowed_failures_are_exported() {
     let map = |keys: &str| {
         let branch = "branch: {steps: {a: {command: x}}}";
         machine(&format!("steps: {{m: {{type: map, matrix: {{a: [1, 2]}}, {keys}, {branch}}}}}"))
     };
-    assert!(map("batch: 2, iterate_as: x").is_ok());
-    let unsupported = map("allow_failures: 1").expect_err("the engine decides how a map ends");
-    assert_eq!(unsupported[0].limitation, crate::ALLOW_FAILURES);
+    // The containers compute the items, and decide how the map ends.
+    let plain = map("iterate_as: x").expect("Step Functions supports the pipeline");
+    for keys in ["batch: 2, iterate_as: x", "allow_failures: 1"] {
+        assert_eq!(map(keys).as_ref(), Ok(&plain), "{keys}");
+    }
 }

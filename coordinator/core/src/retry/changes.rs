@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, MapItems, NodeKind, Task,
+    Composite, CompositeMode, Condition, EdgeKind, Function, Graph, MapItems, NodeKind, Task,
+    TaskCommand,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
@@ -378,7 +379,7 @@ impl Comparison<'_> {
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
-            (earlier.function != task.function, "command"),
+            (without_reuse(&earlier.function) != without_reuse(&task.function), "command"),
             (earlier.arguments != task.arguments, "`with`"),
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
@@ -523,6 +524,15 @@ fn propagate_downstream(
             }
         }
     }
+}
+
+/// `reuse` decides which process calls a function, and not what it computes.
+fn without_reuse(function: &Function) -> Function {
+    let mut function = function.clone();
+    if let Function::Process(TaskCommand::Python(python)) = &mut function {
+        python.is_resident = false;
+    }
+    function
 }
 
 /// A composite's mode without its section numbers and the settings that do not affect its frames.

@@ -134,7 +134,7 @@ pub const PIPELINE: Keys = Keys {
         .guide("guides/python-steps"),
         key(
             "warm",
-            Either(&[Boolean, List(&Text)]),
+            Boolean,
             "The default of `warm` for all Python functions.",
         )
         .default("`true`")
@@ -414,10 +414,9 @@ pub const TASK: Keys = Keys {
         .guide("guides/python-steps"),
         key(
             "warm",
-            Either(&[Boolean, List(&Text)]),
+            Boolean,
             "Start a Python function by forking an interpreter that has already imported its \
-             packages. A list names more modules to preload, and `false` starts a new \
-             interpreter.",
+             packages. `false` starts a new interpreter.",
         )
         .default("`true`")
         .guide("guides/python-steps"),
@@ -425,7 +424,7 @@ pub const TASK: Keys = Keys {
             "reuse",
             Boolean,
             "Serve all calls of this Python function in a run from long-lived processes, so that \
-             what it loads stays in memory.",
+             what it loads stays in memory. Cannot be combined with `exclusive` or `mutex`.",
         )
         .default("`false`")
         .guide("guides/python-steps"),
@@ -648,7 +647,7 @@ pub const USE: Keys = Keys {
             "from",
             Text,
             "The parameter that holds a dynamically generated pipeline, as an object or as YAML \
-             text of at most 64 KiB.",
+             text.",
         ),
         WITH,
         FAIL_FAST,

@@ -81,7 +81,8 @@ class PythonOptions(TaskOptions, total=False):
 
     python: str | PathLike[str] | Mapping[str, Any]
     import_as: Names
-    warm: bool | Sequence[str]
+    warm: bool
+    reuse: bool
 
 
 class ShellOptions(TaskOptions, total=False):

@@ -40,13 +40,6 @@ def is_installed(file: str) -> bool:
     return any(part in _SITE_DIRS for part in file.split(os.sep))
 
 
-def project_files() -> list[str]:
-    """The files of the loaded modules that are not part of a library."""
-    prefixes = library_prefixes()
-    files = [module_file(module) for module in list(sys.modules.values())]
-    return [file for file in files if file and not file.startswith(prefixes)]
-
-
 def write(file: str) -> None:
     """Records the names of the loaded library modules and the source of the project's modules."""
     prefixes = library_prefixes()

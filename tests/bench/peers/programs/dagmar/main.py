@@ -62,14 +62,6 @@ def model(n):
     return harness.model_result(run([map_step(work.predict)], {"xs": list(range(n))})["ys"])
 
 
-@case("model/warm")
-def model_warm(n):
-    """The model loads when its module is imported, and `warm` imports it before forking."""
-    module, options = ("installed_model", {"env": INSTALLED}) if CLUSTER else ("warm_model", {})
-    result = run([map_step(f"{module}:predict")], {"xs": list(range(n))}, warm=[module], **options)
-    return harness.model_result(result["ys"])
-
-
 @case("model/batch")
 def model_batch(n):
     half = PythonTask("half", work.predict_all, returns=["ys"])

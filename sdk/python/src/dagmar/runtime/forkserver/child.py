@@ -156,8 +156,6 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         _exit(1)
     if guard:
         guard.invocation = directory, argv
-        if guard.project_modules:
-            guard.check_project_modules()
     _, *sys.argv = b"\0".join(argv).decode(*parameters.FS_CODEC).split("\0")
     try:
         runner.main()

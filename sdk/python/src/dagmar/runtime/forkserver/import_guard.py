@@ -1,15 +1,13 @@
 """Restarts a child cold when the preloaded modules are not what a cold start would have imported.
 
-That happens in three ways. The step's module sets an environment variable such as `OMP_NUM_THREADS`
+That happens in two ways. The step's module sets an environment variable such as `OMP_NUM_THREADS`
 before it imports a package; packages read these once, often in native code, so any variable may
-matter. Or the step's search path leads to a different file than the server's did. Or the server has
-imported a project module that was edited after the run's submission.
+matter. Or the step's search path leads to a different file than the server's did.
 """
 
 from __future__ import annotations
 
 import builtins
-import contextlib
 import os
 import posix
 import sys
@@ -18,8 +16,7 @@ from importlib.machinery import PathFinder, all_suffixes
 from types import FrameType, ModuleType
 from typing import Any, SupportsIndex
 
-from dagmar.runtime import preload, runner, snapshot
-from dagmar.runtime.startup._dagmar_imports import read
+from dagmar.runtime import preload, runner
 
 
 class ImportGuard:
@@ -35,12 +32,6 @@ class ImportGuard:
         self._library_prefixes = tuple(path + os.sep for path in preload.library_dirs())
         self._original_import: Callable[..., ModuleType] = builtins.__import__
         self._original_environment: dict[bytes, bytes] | None = None
-        #: The path, the source and the status of each preloaded project module.
-        self.project_modules: list[tuple[str, bytes, os.stat_result]] = []
-        for path in preload.project_files():
-            with contextlib.suppress(OSError):
-                if path.endswith(".py"):
-                    self.project_modules.append((path, *read(path)))
         #: The working directory and the command line of the step; None in the server.
         self.invocation: tuple[bytes, list[bytes]] | None = None
         # `os.environ` calls this before it changes.
@@ -70,14 +61,6 @@ class ImportGuard:
         elif level == 0 and name.partition(".")[0] in self._packages:
             self._restart_cold()
         return self._original_import(name, globals, locals, fromlist, level)
-
-    def check_project_modules(self) -> None:
-        snapshot.activate()
-        for path, source, status in self.project_modules:
-            is_recent = snapshot.is_recent(status.st_ctime_ns)
-            if is_recent and snapshot.replacement(path) not in (None, source):
-                self._restart_cold()
-            snapshot.SOURCES[path] = source
 
     def on_shadowed(self, package: str) -> None:
         """Handles a search path that resolves a package differently than the server's did."""

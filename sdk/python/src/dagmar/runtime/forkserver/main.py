@@ -1,4 +1,4 @@
-"""The entry point of the fork server: `main.py PRELOAD_FILE PROJECT [MODULE ...]`."""
+"""The entry point of the fork server: `main.py PRELOAD_FILE PROJECT`."""
 
 import os
 import sys

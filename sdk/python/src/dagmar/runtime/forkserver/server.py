@@ -40,7 +40,7 @@ _ANCILLARY_BYTES = socket.CMSG_SPACE(16)
 
 def main(baseline: set[str], directory: str) -> NoReturn:
     """Preloads modules and serves requests. `baseline` names the modules of a cold start."""
-    preload_file, project, *requested = sys.argv[1:]
+    preload_file, project = sys.argv[1:]
     control = socket.socket(fileno=_CONTROL_FD)
     try:
         state = child.ProcessState(child.receive(_CONTROL_FD), directory)
@@ -53,7 +53,7 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         if project:
             # Before the imports, as in a cold start.
             snapshot.install()
-        missing, hazard = _import_modules(recorded, requested, project, preload_file)
+        missing, hazard = _import_modules(recorded, preload_file)
         hazard = hazard or hazards.shared_resources(_CONTROL_FD)
         if not hazard and not project:
             hazard = hazards.captured_directory()
@@ -93,10 +93,8 @@ def _reopen_streams() -> None:
         os.close(fd)
 
 
-def _import_modules(
-    recorded: list[str], requested: list[str], project: str, preload_file: str
-) -> tuple[set[str], str]:
-    """Imports the recorded modules, then those that `warm` lists, which may be in the project.
+def _import_modules(recorded: list[str], preload_file: str) -> tuple[set[str], str]:
+    """Imports the recorded modules.
 
     Returns the modules that these imports looked for and did not find, and a hazard or "". Printing
     is a hazard, because every step would have to print the same.
@@ -113,19 +111,13 @@ def _import_modules(
     missing = MissingModules()
     sys.meta_path.append(missing)
     # Tracking imports `random`, which then reseeds itself in every child.
-    uses_random = requested or "random" in recorded
-    with reseed.track_generators() if uses_random else contextlib.nullcontext():
+    with reseed.track_generators() if "random" in recorded else contextlib.nullcontext():
         # File arguments need `pathlib`, and the first step may have had none.
         for name in [*recorded, "pathlib"]:
             _try_import(name)
-        # Checked here, because the user asked for the side effects of the requested modules.
-        hazard = hazards.configured_logging()
-        sys.path[:] = [project, *search_path] if project else search_path
-        for name in requested:
-            _try_import(name)
     sys.path[:] = search_path
     sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not missing]
-    attempted = {name.partition(".")[0] for name in [*recorded, *requested]}
+    attempted = {name.partition(".")[0] for name in recorded}
     sys.stdout.flush()
     sys.stderr.flush()
     with open(capture, "rb") as captured, open(os.devnull, "wb") as devnull:
@@ -133,7 +125,8 @@ def _import_modules(
         line = captured.readline(200).decode(errors="replace").strip()
         for fd in (1, 2):
             os.dup2(devnull.fileno(), fd)
-    return missing.names - attempted, f"an import prints {line!r}" if line else hazard
+    hazard = f"an import prints {line!r}" if line else hazards.configured_logging()
+    return missing.names - attempted, hazard
 
 
 def _try_import(name: str) -> None:
@@ -208,8 +201,8 @@ def _shut_down(preload_file: str) -> NoReturn:
 
 
 def _watched_paths() -> list[str]:
-    """The paths that change with the installed packages, the interpreter or a project module."""
-    return [sys.executable, *preload.library_dirs(), *preload.project_files()]
+    """The paths that change with the installed packages or the interpreter."""
+    return [sys.executable, *preload.library_dirs()]
 
 
 def _mtimes(paths: list[str]) -> list[int | None]:

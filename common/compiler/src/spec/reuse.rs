@@ -1,0 +1,53 @@
+//! The key `reuse`: which steps a resident process can serve.
+
+use dagmar_common::graph::Task;
+
+use super::field_reader::Fields;
+use crate::diagnostic::{DiagnosticCode, Report};
+
+/// Checks a task that has `reuse: true`.
+pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
+    let Some(reuse) = fields.get("reuse") else { return };
+    if task.resident_function().is_none() {
+        let message = "`reuse` applies only to Python functions";
+        let help = "remove `reuse`, or move the code into a function with `command_type: python`";
+        report.error(DiagnosticCode::SynonymousKeys, reuse.key.span, message).help(help);
+        return;
+    }
+    let (key, help) = match task.mutex {
+        Some(_) => (
+            "mutex",
+            "remove `reuse`, or limit concurrency with `resources` or a map's `max_parallel` \
+             instead of `mutex`",
+        ),
+        None => (
+            "exclusive",
+            "remove `reuse`, so that each attempt has a process of its own, or remove `exclusive`",
+        ),
+    };
+    if let Some(conflict) = fields.get(key).filter(|_| task.guarantees.exclusive) {
+        let message = format!("`reuse` cannot be combined with `{key}`");
+        report
+            .error(DiagnosticCode::SynonymousKeys, reuse.key.span, message)
+            .note(conflict.key.span, "requires the process to end with its attempt")
+            .help(help);
+    }
+}
+
+/// Warns if the worker does not start the process itself, which the configuration also decides.
+pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
+    let Some(reuse) = fields.get("reuse").filter(|_| task.resident_function().is_some()) else {
+        return;
+    };
+    // An export has one notice for all of its steps.
+    if report.configuration.export_target().is_some() {
+        return;
+    }
+    let message = match (&task.environment.executor, &task.environment.container) {
+        (Some(_), _) => "`reuse` has no effect under an executor plugin",
+        (None, Some(_)) => "`reuse` has no effect in a container",
+        (None, None) => return,
+    };
+    let help = "each attempt starts a new process; use `batch` on the map to do more work in each";
+    report.warning(DiagnosticCode::IneffectiveReuse, reuse.key.span, message).help(help);
+}
