@@ -11,9 +11,10 @@ pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
 /// Deeper nesting of YAML is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
 /// Distinct dynamic sections that one step may run. One more fails the step.
-pub const DYNAMIC_SECTIONS_MAX: usize = 1_000;
-/// A larger dynamic section fails the step that runs it.
-pub const DYNAMIC_SECTION_BYTES_MAX: usize = 64 << 10;
+pub const DYNAMIC_SECTIONS_MAX: usize = 10_000;
+/// All dynamic sections of a run, compiled. A section that exceeds this fails its step, as does one
+/// that takes the run beyond [`PIPELINE_STEPS_MAX`]. Its text has the limits of a pipeline file.
+pub const DYNAMIC_SECTIONS_BYTES_MAX: usize = 128 << 20;
 /// Graphs with more nodes in one section are rejected by the compiler and by verify.
 pub const SECTION_NODES_MAX: usize = 4_000_000;
 /// A finalizer of a stopped run ends after this time, unless it has a time limit of its own.
@@ -209,6 +210,13 @@ pub const OUTCOME_BATCH_MAX: usize = 64;
 /// How much work, as a multiple of its capacity, a worker hands to its supervisor in advance, so
 /// that the next process starts the moment CPUs are free. Work handed over cannot be recalled.
 pub const SUPERVISOR_QUEUE_FACTOR: u32 = 24;
+/// A worker asks whether a resident process is still needed this long after its last lease. The
+/// next step of a chain arrives sooner, so a chain costs no messages.
+pub const RESIDENT_IDLE_DELAY: Span = Span::from_millis(50);
+/// The interval at which it asks again.
+pub const RESIDENT_POLL_INTERVAL: Span = Span::from_secs(1);
+/// Frames and nodes that the leader examines for the answer. Beyond them, the process is kept.
+pub const RESIDENT_SEARCH_ROWS_MAX: usize = 1 << 16;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The time between TERM and KILL.

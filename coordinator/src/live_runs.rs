@@ -186,8 +186,10 @@ pub(crate) fn folded_run_log(
     folder: Option<FrameFolder>,
 ) -> Result<RunLog, Error> {
     let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
-    let (record, graph) =
-        (view.with_running(&running_trials).record(), Bytes::from(encode(view.graph())));
+    let graph = Bytes::from(encode(view.graph()));
+    // The state does not hash a graph again when a step has extended it.
+    let record =
+        RunRecord { graph: Digest::of(&graph), ..view.with_running(&running_trials).record() };
     let entries = stream_entries(state, running_trials, run.clone(), folder)?;
     Ok(RunLog { record, graph, entries })
 }

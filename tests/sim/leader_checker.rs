@@ -117,6 +117,9 @@ impl LeaderChecker {
             ToWorker::Stale => {
                 self.stale.insert(stream);
             }
+            ToWorker::Release(_) => {
+                assert!(self.is_up, "residents are released by a leader that is not up");
+            }
             _ => {}
         }
     }

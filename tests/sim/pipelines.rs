@@ -1,6 +1,6 @@
 //! Random pipelines as YAML: chains, needs, handlers, composites, conditions, retries, time limits.
 
-use dagmar_common::graph::{self, Function, GPUS, Graph};
+use dagmar_common::graph::{self, Function, GPUS, Graph, PythonFunction, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::time::Span;
 
@@ -51,6 +51,12 @@ fn draw_graph(random: &mut Random) -> Graph {
         let gpus = Fence(text.len() as u64 * 31 + number).hash() % 12;
         if (1..=2).contains(&gpus) {
             task.placement.amounts = vec![(GPUS.to_owned(), gpus)];
+        }
+        let function = Fence(text.len() as u64 * 37 + number).hash() % 6;
+        if function < 2 && task.function != Function::Noop && !task.guarantees.exclusive {
+            let path = format!("work:f{function}");
+            let function = PythonFunction { path, is_resident: true, ..PythonFunction::default() };
+            task.function = Function::Process(TaskCommand::Python(function));
         }
     }
     let graph = graph.finish();

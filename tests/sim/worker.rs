@@ -1,7 +1,10 @@
 //! A simulated worker host: its agent, its executor, and how it dies and comes back.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use dagmar_common::graph::GPUS;
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
+use dagmar_common::lease::{LeaseState, ResidentFunction};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
@@ -39,6 +42,8 @@ pub struct Worker {
     inputs: Vec<AgentInput>,
     /// The disk is full until this time.
     full_until: Option<BootTime>,
+    /// The functions that this daemon has resident processes for, each with the trials it was given.
+    residents: BTreeMap<ResidentFunction, BTreeSet<Fence>>,
 }
 
 impl Worker {
@@ -56,6 +61,7 @@ impl Worker {
             epoch: 1,
             inputs: Vec::new(),
             full_until: None,
+            residents: BTreeMap::new(),
         };
         worker.start();
         worker
@@ -109,6 +115,7 @@ impl Worker {
         self.agent = None;
         self.inputs.clear();
         self.stages.clear();
+        self.residents.clear();
         match failure {
             WorkerFailure::Daemon => self.executor.crash_daemon(),
             WorkerFailure::Supervisor => self.executor.crash_supervisor(),
@@ -125,6 +132,7 @@ impl Worker {
         self.agent = None;
         self.inputs.clear();
         self.stages.clear();
+        self.residents.clear();
         self.stream = None;
         self.executor.crash_with_coordinator(is_power_loss, random);
     }
@@ -182,6 +190,7 @@ impl Worker {
         agent.turn(Now { boot: now, wall: wall_time(now) }, &mut self.inputs, &mut outputs);
         agent.check();
         for output in outputs {
+            self.track_residents(&output);
             match output {
                 AgentOutput::Run(start) if self.stages.has_files() => {
                     self.stages.start(start.fence, Stage::Preparing(start), now);
@@ -197,6 +206,28 @@ impl Worker {
                 }
                 other => out.push(other),
             }
+        }
+    }
+
+    /// Checks that no resident process is released during a trial, or left behind by its agent.
+    fn track_residents(&mut self, output: &AgentOutput) {
+        match output {
+            AgentOutput::Run(start) => {
+                if let Some(function) = ResidentFunction::of(start) {
+                    self.residents.entry(function).or_default().insert(start.fence);
+                }
+            }
+            AgentOutput::ReleaseResidents(function) => {
+                let trials = self.residents.remove(function).unwrap_or_default();
+                let mut held = self.agent.iter().flat_map(Agent::fences);
+                let busy = held
+                    .find(|held| held.state == LeaseState::Running && trials.contains(&held.fence));
+                assert_eq!(busy, None, "{function:?} is released during a trial");
+            }
+            AgentOutput::Rejoin => {
+                assert!(self.residents.is_empty(), "the new agent does not know these residents");
+            }
+            _ => {}
         }
     }
 
@@ -248,6 +279,8 @@ impl Worker {
 
     pub fn is_quiescent(&self) -> bool {
         let idle = self.agent.as_ref().is_some_and(Agent::is_idle) && self.stages.is_idle();
-        idle && self.executor.is_idle() && self.executor.has_no_records()
+        idle && self.residents.is_empty()
+            && self.executor.is_idle()
+            && self.executor.has_no_records()
     }
 }

@@ -257,6 +257,9 @@ impl WorkerDriver {
                 }
                 AgentOutput::ExclusiveDeadline(at) => self.runner.set_deadline(at),
                 AgentOutput::Forget(fences) => self.runner.acknowledge(&fences),
+                AgentOutput::ReleaseResidents(function) => {
+                    self.runner.release_residents(function.run, &function.path);
+                }
                 AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
             }
         }

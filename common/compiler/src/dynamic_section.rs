@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::escape_invisible;
 use dagmar_common::graph::{CacheDefaults, Graph, SecretSource};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
@@ -10,6 +11,8 @@ use crate::configuration::Configuration;
 use crate::diagnostic::{Diagnostics, Report, Severity};
 use crate::finish;
 use crate::source::Source;
+
+const SOURCE_NAME: &str = "the section";
 
 /// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
 /// pipeline. The other arguments are inherited from the run's pipeline and configuration. Only the
@@ -23,7 +26,7 @@ pub fn compile_section(
 ) -> Result<Graph, String> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
-    let source = Source::new("the section", &text);
+    let source = Source::new(SOURCE_NAME, &text);
     let mut report = Report::new(&source);
     report.configuration =
         Arc::new(Configuration::for_dynamic_section(secrets, data_folder, executor));
@@ -47,10 +50,10 @@ pub fn compile_section(
 
 fn describe_first_error(diagnostics: &Diagnostics) -> String {
     let Some(first) = diagnostics.iter().next() else { return String::new() };
-    let line = first
-        .location
-        .as_ref()
-        .map_or(String::new(), |location| format!("line {}: ", location.line));
+    let line = first.location.as_ref().map_or(String::new(), |at| match at.file.as_str() {
+        SOURCE_NAME => format!("line {}: ", at.line),
+        program => format!("{}:{}: ", escape_invisible(program), at.line),
+    });
     let help = first.help.as_ref().map_or(String::new(), |help| format!(" ({help})"));
     let others = match diagnostics.count(Severity::Error) {
         ..=1 => String::new(),
@@ -61,9 +64,46 @@ fn describe_first_error(diagnostics: &Diagnostics) -> String {
 
 #[cfg(test)]
 mod tests {
+    use dagmar_common::data::DataRef;
     use dagmar_common::graph::CompositeMode;
+    use dagmar_common::ids::Digest;
 
     use super::*;
+
+    fn compile(json: &str) -> Result<Graph, String> {
+        let value = Value::parse(json).unwrap();
+        compile_section(&value, SecretSource::default(), None, None, CacheDefaults::default())
+    }
+
+    #[test]
+    fn errors_point_to_the_program_that_generated_the_step() {
+        let section = |name: &str, list: &str, needs: &str| {
+            compile(&format!(
+                r#"{{"steps": {{"{name}": {{"x-written-at": "flow.py:3", "type": "map",
+                    "iterate_on": {list}, "iterate_as": "x", "branch": {{"steps":
+                    {{"fit": {{"x-written-at": "fit.py:8", "command": "x", "needs": {needs}}}}}}}}}}}}}"#
+            ))
+        };
+        assert!(section("each", r#""xs""#, "[]").is_ok());
+        for (result, origin) in [
+            (section("a.b", r#""xs""#, "[]"), "flow.py:3: "),
+            (section("each", "[]", "[]"), "flow.py:3: "),
+            (section("each", r#""xs""#, r#"["none"]"#), "fit.py:8: "),
+        ] {
+            let error = result.unwrap_err();
+            assert!(error.starts_with(origin), "{error}");
+        }
+    }
+
+    #[test]
+    fn references_in_literals_keep_their_text() {
+        let object = DataRef::Object { type_name: "m.M".into(), blob: Digest::of(b"x"), size: 1 };
+        let literal = format!(r#"{{"models": [{}], "rate": 1e-05}}"#, object.to_value().raw_json());
+        let step = format!(r#"{{"command": "x", "with": {{"v": {literal}}}}}"#);
+        let graph = compile(&format!(r#"{{"steps": {{"a": {step}}}}}"#)).unwrap();
+        let value = graph.tasks[0].argument("v").unwrap().resolve(&|_| None).unwrap();
+        assert_eq!(value.raw_json(), literal);
+    }
 
     #[test]
     fn a_dynamic_section_inherits_the_secret_source() {

@@ -51,39 +51,44 @@ impl Graph {
         first
     }
 
-    /// Returns this graph extended by a dynamic section, which the composite at `node` runs when
-    /// it sees the value `source`.
-    pub fn with_dynamic_section(
-        &self,
+    /// Appends a dynamic section, which the composite at `node` runs when it sees the value
+    /// `source`. This takes time only for the section, so the caller has to propagate secrets
+    /// between the tasks. After an error, the graph is unchanged.
+    pub fn add_dynamic_section(
+        &mut self,
         (parent, node): (SectionNo, NodeNo),
         source: Digest,
-        section: Graph,
-    ) -> Result<Graph, String> {
+        mut section: Graph,
+    ) -> Result<(), String> {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
         let deepest = deepest.map(|number| section.depth(number)).max().unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
             return Err(format!("steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"));
         }
-        let mut graph = self.clone();
-        let body = graph.graft(section, |tasks, task| {
+        let body = SectionNo(self.sections.len() as u32);
+        let mode = match self.section(parent).kind(node) {
+            NodeKind::Composite(composite) => Some(&mut self.composites[composite.0 as usize].mode),
+            _ => None,
+        };
+        let Some(CompositeMode::Dynamic { sections, .. }) = mode else {
+            return Err("only a step of `type: section` can run a generated section".to_owned());
+        };
+        if sections.len() >= DYNAMIC_SECTIONS_MAX {
+            return Err(format!(
+                "a step can run at most {DYNAMIC_SECTIONS_MAX} different generated sections; pass \
+                 the values that differ under `with`"
+            ));
+        }
+        sections.push(DynamicSection { source_digest: source, body });
+        for rows in &mut section.sections {
+            let nested = rows.parent.map(|(outer, node)| (SectionNo(body.0 + outer.0), node));
+            rows.parent = nested.or(Some((parent, node)));
+        }
+        self.graft(section, |tasks, task| {
             tasks.push(task);
             TaskNo(tasks.len() as u32 - 1)
         });
-        let NodeKind::Composite(composite) = self.section(parent).kind(node) else {
-            return Err("only a step of `type: section` can run a generated section".to_owned());
-        };
-        match &mut graph.composites[composite.0 as usize].mode {
-            CompositeMode::Dynamic { sections, .. } if sections.len() < DYNAMIC_SECTIONS_MAX => {
-                sections.push(DynamicSection { source_digest: source, body });
-            }
-            _ => {
-                return Err(format!(
-                    "a step can run at most {DYNAMIC_SECTIONS_MAX} generated sections"
-                ));
-            }
-        }
-        propagate_between_tasks(&mut graph.tasks);
-        Ok(graph.finish())
+        Ok(())
     }
 
     /// Whether this is the graph `submitted` extended by dynamic sections.
@@ -102,6 +107,7 @@ impl Graph {
             .composites
             .extend(self.composites.iter().skip(submitted.composites.len()).cloned());
         extended.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
+        extended.approvals.extend(self.approvals.iter().skip(submitted.approvals.len()).cloned());
         extended.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
         extended
             .conditions

@@ -50,7 +50,7 @@ pub use placement::{
     SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
     parse_thousandths,
 };
-pub use propagate::propagate_between_tasks;
+pub use propagate::{DeclaredSecrets, propagate_between_tasks};
 pub use replay::{Replay, ReplayMode};
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, NodeKind, Section};

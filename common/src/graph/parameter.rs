@@ -114,6 +114,13 @@ impl ParameterKinds {
         typed.map(|(name, kind)| (name.clone(), kind)).collect()
     }
 
+    /// Adds the types of later tasks.
+    pub fn append(&mut self, later: ParameterKinds) {
+        for (name, kind) in later.0 {
+            self.0.entry(name).or_insert(kind);
+        }
+    }
+
     /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
     /// type, the type is inferred: declarations constrain user input, not step outputs.
     pub fn parse(&self, name: &str, text: &str) -> Value {

@@ -90,7 +90,7 @@ impl Graph {
     /// Resolves a dot path, outermost component first; None if the graph has no such step.
     pub fn resolve_path(&self, path: &str) -> Option<Vec<PathComponent>> {
         let (mut section, mut components) = (SectionNo(0), Vec::new());
-        let mut parts = path.split('.');
+        let mut parts = path.split('.').peekable();
         while let Some(name) = parts.next() {
             let node = self.section(section).find(name)?;
             let Some(key) = parts.next() else {
@@ -100,22 +100,37 @@ impl Graph {
             let NodeKind::Composite(composite) = self.section(section).kind(node) else {
                 return None;
             };
-            let (frame, body) = self.composite(composite).frames_with_key(key).first().copied()?;
+            let (frame, body) =
+                self.find_frame(self.composite(composite), key, parts.peek().copied())?;
             components.push(PathComponent { section, node, frame });
             section = body;
         }
         None
     }
 
+    /// The frame with this key. Generated sections share one key; the newest of those that have
+    /// the step counts.
+    fn find_frame(
+        &self,
+        composite: &Composite,
+        key: &str,
+        step: Option<&str>,
+    ) -> Option<(u32, SectionNo)> {
+        let frames = composite.frames_with_key(key);
+        let step = step.filter(|_| frames.len() > 1);
+        let has_step = |body| step.is_some_and(|step| self.section(body).find(step).is_some());
+        frames.iter().rfind(|(_, body)| has_step(*body)).or(frames.last()).copied()
+    }
+
     /// Whether a run can ever have a step or a frame at `path`.
     pub fn may_contain(&self, path: &str) -> bool {
-        let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.'));
+        let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.').peekable());
         while let Some(name) = parts.next() {
             let Some(node) = section.find(name) else { return false };
             let Some(key) = parts.next() else { break };
             let NodeKind::Composite(composite) = section.kind(node) else { return false };
             let composite = self.composite(composite);
-            match composite.frames_with_key(key).pop() {
+            match self.find_frame(composite, key, parts.peek().copied()) {
                 Some((_, body)) => section = self.section(body),
                 // Steps that are not generated yet can have any name.
                 None => return composite.is_dynamic(),

@@ -6,26 +6,52 @@ use super::{SecretSource, Task};
 
 /// Lets each task mask the secrets of all others, which may appear in its environment or files.
 pub fn propagate_between_tasks(tasks: &mut [Task]) {
-    let mut all: Vec<(SecretSource, BTreeSet<String>)> = Vec::new();
-    for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
-        match all.iter_mut().find(|(known, _)| known == source) {
-            Some((_, known)) => known.extend(names.into_iter().cloned()),
-            None => all.push((source.clone(), names.into_iter().cloned().collect())),
+    let mut declared = DeclaredSecrets::default();
+    declared.add(tasks);
+    declared.propagate(tasks);
+}
+
+/// The secrets that the tasks of a graph declare, by source.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeclaredSecrets(Vec<(SecretSource, BTreeSet<String>)>);
+
+impl DeclaredSecrets {
+    /// Adds the secrets of these tasks; true if any of them is new.
+    pub fn add(&mut self, tasks: &[Task]) -> bool {
+        let mut has_new = false;
+        for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
+            let index = self.0.iter().position(|(known, _)| known == source).unwrap_or_else(|| {
+                self.0.push((source.clone(), BTreeSet::new()));
+                self.0.len() - 1
+            });
+            names.into_iter().for_each(|name| has_new |= self.0[index].1.insert(name.clone()));
         }
+        has_new
     }
-    let Some((first, _)) = all.first() else { return };
-    for Task { secrets, .. } in tasks {
-        if secrets.exposed().next().is_none() {
-            secrets.source = first.clone();
-        }
-        (secrets.masked, secrets.other_sources) = (Vec::new(), Vec::new());
-        for (source, names) in &all {
-            if *source == secrets.source {
-                let others =
-                    names.iter().filter(|name| secrets.exposed().all(|exposed| exposed != *name));
-                secrets.masked = others.cloned().collect();
-            } else {
-                secrets.other_sources.push((source.clone(), names.iter().cloned().collect()));
+
+    /// About how many bytes [`Self::propagate`] adds to each task.
+    pub fn bytes(&self) -> usize {
+        const BYTES_PER_NAME: usize = 32;
+        self.0.iter().flat_map(|(_, names)| names).map(|name| BYTES_PER_NAME + name.len()).sum()
+    }
+
+    /// Lets each of these tasks mask all secrets that it does not declare.
+    pub fn propagate(&self, tasks: &mut [Task]) {
+        let Some((first, _)) = self.0.first() else { return };
+        for Task { secrets, .. } in tasks {
+            if secrets.exposed().next().is_none() {
+                secrets.source = first.clone();
+            }
+            (secrets.masked, secrets.other_sources) = (Vec::new(), Vec::new());
+            for (source, names) in &self.0 {
+                if *source == secrets.source {
+                    let others = names
+                        .iter()
+                        .filter(|name| secrets.exposed().all(|exposed| exposed != *name));
+                    secrets.masked = others.cloned().collect();
+                } else {
+                    secrets.other_sources.push((source.clone(), names.iter().cloned().collect()));
+                }
             }
         }
     }

@@ -32,6 +32,8 @@ pub enum FromWorker {
     Outcomes(Vec<Outcome>),
     /// Leases that the worker returns without an outcome; resent until acknowledged.
     Returned(Vec<ReturnedLease>),
+    /// The worker holds no lease of this function. Repeated until it gets one, or a `Release`.
+    Idle(ResidentFunction),
 }
 
 /// A message from a leader to a worker.
@@ -57,6 +59,8 @@ pub enum ToWorker {
     /// The leader knows a newer incarnation of this worker: finish running trials, then join with a
     /// new id.
     Stale,
+    /// The answer to `Idle` if there is no more work: end the function's resident processes.
+    Release(ResidentFunction),
 }
 
 impl FromWorker {
@@ -68,6 +72,7 @@ impl FromWorker {
             FromWorker::Started(_) => "begun",
             FromWorker::Outcomes(_) => "outcomes",
             FromWorker::Returned(_) => "returned",
+            FromWorker::Idle(_) => "idle",
         }
     }
 }
@@ -85,6 +90,7 @@ impl ToWorker {
             ToWorker::Kill(_) => "kill",
             ToWorker::Recall(_) => "recall",
             ToWorker::Stale => "stale",
+            ToWorker::Release(_) => "release",
         }
     }
 }
@@ -199,6 +205,22 @@ impl ReturnedLease {
 pub fn truncate_reason(reason: &str) -> &str {
     let end = (0..=WORKER_REASON_BYTES_MAX).rev().find(|end| reason.is_char_boundary(*end));
     &reason[..end.unwrap_or(0)]
+}
+
+/// A function with `reuse` in one run, for which a worker may have resident processes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ResidentFunction {
+    pub run: RunNo,
+    /// [`Task::resident_function`].
+    pub path: Arc<str>,
+}
+
+impl ResidentFunction {
+    /// None unless the trial's task has `reuse`.
+    pub fn of(start: &StartTrial) -> Option<Self> {
+        let path = start.task.resident_function()?.into();
+        Some(ResidentFunction { run: start.name.run, path })
+    }
 }
 
 /// A granted trial with all that is needed to run it. Large parts are shared.

@@ -5,8 +5,8 @@ mod outcome;
 
 pub use message::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
-    PROTOCOL_VERSION, PrecedingResults, ReturnedLease, Reuse, Sequenced, StartTrial, StartedTrial,
-    ToWorker, TrialName, truncate_reason,
+    PROTOCOL_VERSION, PrecedingResults, ResidentFunction, ReturnedLease, Reuse, Sequenced,
+    StartTrial, StartedTrial, ToWorker, TrialName, truncate_reason,
 };
 pub use outcome::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
 

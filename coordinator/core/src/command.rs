@@ -144,7 +144,7 @@ pub enum NodeDecision {
     /// The condition, the section or the items cannot be computed; the node fails with this reason.
     Error(Arc<str>),
     /// The encoded graph of a section that a step generated.
-    Section(Vec<u8>),
+    Section(Payload),
     /// The items of a map, as a JSON list.
     Items(Payload),
 }
@@ -294,10 +294,10 @@ impl Command {
                 Command::Decided { decision: NodeDecision::Approval(approval), .. } => {
                     approval.user.len() + approval.comment.len()
                 }
-                Command::Decided { decision: NodeDecision::Section(graph), .. } => graph.len(),
                 Command::Decided {
-                    decision: NodeDecision::Items(Payload::Inline(list)), ..
-                } => list.len(),
+                    decision: NodeDecision::Section(payload) | NodeDecision::Items(payload),
+                    ..
+                } => payload.estimated_size(),
                 Command::Decided { .. } => 0,
             }
     }

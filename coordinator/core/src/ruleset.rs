@@ -123,6 +123,9 @@ constants! {
     25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
     26 other_worker_timeout: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
     27 failed_items_bytes: u32 = limits::FAILED_ITEMS_BYTES_MAX as u32, baseline 1 << 20;
+    /// The size of a run's generated sections, and the steps that its graph may have with them.
+    28 generated_kib: u32 = (limits::DYNAMIC_SECTIONS_BYTES_MAX >> 10) as u32, baseline 128 << 10;
+    29 generated_steps: u32 = limits::PIPELINE_STEPS_MAX as u32, baseline 1_000_000;
 }
 
 impl Ruleset {

@@ -6,11 +6,13 @@ use std::io;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::large_value;
-use dagmar_common::limits::DYNAMIC_SECTION_BYTES_MAX;
+use dagmar_common::lease::truncate_reason;
+use dagmar_common::limits::{DYNAMIC_SECTIONS_BYTES_MAX, PIPELINE_FILE_BYTES_MAX};
 use dagmar_common::map_items::ItemCatalog;
+use dagmar_common::value::Value;
 use dagmar_compiler::{
     CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, compile_section,
 };
@@ -25,19 +27,21 @@ use serde_json::Value as Json;
 
 use crate::background::leader_state;
 use crate::background::run_sinks::RunSinks;
-use crate::live_runs::stage;
+use crate::live_runs::{refusal_error, stage};
 use crate::raft::handle::{DriverHandle, DriverStopped};
 
 /// Key prefix of the leader note which records that an approval notification was sent. The run and
 /// the ticket follow.
 const APPROVAL_NOTIFIED_PREFIX: &str = "asked ";
 
-/// A queue of pending evaluations. Its thread starts lazily, because few runs have any.
+/// Queues of pending evaluations. Their threads start lazily, because few runs have any.
 pub struct Evaluator {
     driver: DriverHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
     run_sinks: RunSinks,
     queue: Option<Sender<Box<DecisionRequest>>>,
+    /// A section can take seconds to compile, which must not delay the conditions of other runs.
+    section_queue: Option<Sender<Box<DecisionRequest>>>,
 }
 
 impl Evaluator {
@@ -46,14 +50,18 @@ impl Evaluator {
         blobs: Arc<dyn BlobSource + Send + Sync>,
         run_sinks: RunSinks,
     ) -> Self {
-        Evaluator { driver, blobs, run_sinks, queue: None }
+        Evaluator { driver, blobs, run_sinks, queue: None, section_queue: None }
     }
 
     pub fn enqueue(&mut self, request: Box<DecisionRequest>) -> io::Result<()> {
-        let queue = match &self.queue {
-            Some(queue) => queue,
+        let queue = match request.kind {
+            DecisionKind::Section { .. } => &mut self.section_queue,
+            _ => &mut self.queue,
+        };
+        let sender = match queue {
+            Some(sender) => sender,
             None => {
-                let (queue, requests) = unbounded();
+                let (sender, requests) = unbounded();
                 let (driver, blobs) = (self.driver.clone(), self.blobs.clone());
                 let (run_sinks, conditions) =
                     (self.run_sinks.clone(), ConditionEvaluator::default());
@@ -61,11 +69,11 @@ impl Evaluator {
                 let work = move || work.serve(&requests).unwrap_or_default();
                 let thread = std::thread::Builder::new().name("evaluator".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
-                self.queue.insert(queue)
+                queue.insert(sender)
             }
         };
         // The thread ends only with the driver.
-        let _ = queue.send(request);
+        let _ = sender.send(request);
         Ok(())
     }
 }
@@ -82,14 +90,14 @@ impl EvaluatorThread {
     fn serve(&mut self, requests: &Receiver<Box<DecisionRequest>>) -> Result<(), DriverStopped> {
         while let Ok(first) = requests.recv() {
             let batch = std::iter::once(first).chain(requests.try_iter());
-            let (mut commands, mut sent_items) = (Vec::new(), HashSet::new());
+            let (mut commands, mut sent) = (Vec::new(), HashSet::new());
             for request in batch {
                 if let DecisionKind::Approval { message } = &request.kind {
                     let message = message.clone();
                     // The step still waits for its approval if the notification fails.
                     isolate(|| self.notify_approval(request, message)).unwrap_or(Ok(()))?;
                 } else {
-                    commands.extend(self.evaluate(&request, &mut sent_items)?);
+                    commands.extend(self.evaluate(&request, &mut sent)?);
                 }
             }
             self.driver.propose_all(commands)?;
@@ -134,51 +142,55 @@ impl EvaluatorThread {
     }
 
     /// The command that records the result of a request, unless it was proposed already.
-    /// `sent_items` has the lists that are ahead of it in the log.
+    /// `sent` has the lists and sections that are ahead of it in the log.
     fn evaluate(
         &mut self,
         request: &DecisionRequest,
-        sent_items: &mut HashSet<(RunNo, Digest)>,
+        sent: &mut HashSet<(RunNo, Digest)>,
     ) -> Result<Option<Command>, DriverStopped> {
         let DecisionRequest { run, node, ticket, .. } = *request;
         let decided = |decision| Command::Decided { run, node, ticket, decision };
-        let DecisionKind::Items(items) = &request.kind else {
-            return Ok(evaluate(request, &mut self.conditions, &*self.blobs));
+        let content = match &request.kind {
+            DecisionKind::Items(items) => items.digest(),
+            DecisionKind::Section { value, .. } => Digest::of(value.raw_json().as_bytes()),
+            _ => return Ok(evaluate(request, &mut self.conditions, &*self.blobs)),
         };
-        // The items of an outer map often ask for the same list. A map that does not find it after
-        // all asks again.
-        let key = (run, items.digest());
-        if sent_items.contains(&key) {
+        // The items of an outer map often ask for the same content. A node that does not find it
+        // after all asks again.
+        if sent.contains(&(run, content)) {
             return Ok(Some(decided(NodeDecision::True)));
         }
-        let command = evaluate(request, &mut self.conditions, &*self.blobs);
-        let Some(Command::Decided { decision: NodeDecision::Items(Payload::Inline(list)), .. }) =
-            command
-        else {
-            return Ok(command);
+        let (part, bytes) = match evaluate(request, &mut self.conditions, &*self.blobs) {
+            Some(Command::Decided { decision, .. }) => match decision {
+                NodeDecision::Items(Payload::Inline(list)) => (StagedPart::List, list),
+                NodeDecision::Section(Payload::Inline(graph)) => (StagedPart::Graph, graph),
+                other => return Ok(Some(decided(other))),
+            },
+            other => return Ok(other),
         };
-        let payload = loop {
-            match stage(&self.driver, StagedPart::List, &list)? {
-                Ok(payload) => break payload,
-                Err(Refusal::NotStaged) => {}
-                Err(refusal) => {
-                    let reason = format!("cannot store the list: {refusal:?}");
-                    return Ok(Some(decided(NodeDecision::Error(reason.into()))));
-                }
+        let payload = match stage(&self.driver, part, &bytes)? {
+            Ok(payload) => payload,
+            Err(Refusal::NotStaged) => return Ok(Some(decided(NodeDecision::True))),
+            Err(refusal) => {
+                let reason = format!("cannot store it: {}", refusal_error(refusal).message);
+                return Ok(Some(decided(NodeDecision::Error(reason.into()))));
             }
         };
-        sent_items.insert(key);
+        sent.insert((run, content));
         let is_staged = matches!(payload, Payload::Staged(_));
-        let command = decided(NodeDecision::Items(payload));
+        let command = decided(match part {
+            StagedPart::Graph => NodeDecision::Section(payload),
+            _ => NodeDecision::Items(payload),
+        });
         if is_staged {
-            // A staged list is taken once, and another run may stage the same one next.
-            return self.driver.propose_all(vec![command]).map(|_| None);
+            // A staged payload is taken once, and another run may stage the same one next.
+            return self.driver.propose_with_retries(&command).map(|_| None);
         }
         Ok(Some(command))
     }
 }
 
-/// Evaluates a request; `None` if it needs a human. Lists are inlined, whatever their length. A
+/// Evaluates a request; `None` if it needs a human. Payloads are inlined, whatever their size. A
 /// panic fails the step: an unresolved request would go to the next leader and panic there too.
 pub fn evaluate(
     request: &DecisionRequest,
@@ -216,7 +228,7 @@ fn compute_decision(
             })
         }
         DecisionKind::Section { value, secrets, data_folder, executor, cache_defaults } => {
-            large_value::resolve(value, read)
+            load_section(value, &catalog)
                 .and_then(|value| {
                     compile_section(
                         &value,
@@ -226,7 +238,8 @@ fn compute_decision(
                         cache_defaults.clone(),
                     )
                 })
-                .and_then(|graph| section_decision(&graph))
+                .and_then(|graph| section_decision(graph::encode(&graph)))
+                .map_err(|reason| truncate_reason(&reason).to_owned())
         }
         DecisionKind::Items(request) => match request.compute(&catalog) {
             Ok(list) => Ok(NodeDecision::Items(Payload::Inline(list.into_bytes()))),
@@ -236,14 +249,24 @@ fn compute_decision(
     Some(decision.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
 }
 
-fn section_decision(graph: &Graph) -> Result<NodeDecision, String> {
-    let graph = graph::encode(graph);
-    match graph.len() {
-        ..=DYNAMIC_SECTION_BYTES_MAX => Ok(NodeDecision::Section(graph)),
-        bytes => Err(format!(
-            "the section must be at most {DYNAMIC_SECTION_BYTES_MAX} bytes (got {bytes})"
-        )),
+/// Resolves the large values in a section, up to the size of a pipeline file.
+fn load_section(value: &Value, catalog: &impl ItemCatalog) -> Result<Value, String> {
+    let mut remaining = PIPELINE_FILE_BYTES_MAX;
+    large_value::resolve(value, &mut |blob| {
+        let text = catalog.large_value(blob).map_err(|error| error.to_string())?;
+        remaining = remaining.checked_sub(text.len()).ok_or_else(|| {
+            format!("the section is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20)
+        })?;
+        Ok(text)
+    })
+}
+
+fn section_decision(graph: Vec<u8>) -> Result<NodeDecision, String> {
+    if graph.len() > DYNAMIC_SECTIONS_BYTES_MAX {
+        let limit = DYNAMIC_SECTIONS_BYTES_MAX >> 20;
+        return Err(format!("the compiled section is larger than {limit} MiB"));
     }
+    Ok(NodeDecision::Section(Payload::Inline(graph)))
 }
 
 #[cfg(test)]

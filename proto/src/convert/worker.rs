@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId};
 use dagmar_common::lease::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, Outcome, OutputValue, PROTOCOL_VERSION,
-    ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus, truncate_reason,
+    ResidentFunction, ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus,
+    truncate_reason,
 };
 use dagmar_common::value::Value;
 
@@ -37,6 +38,7 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             let outcomes = outcomes.iter().map(outcome_to_wire).collect();
             Message::Outcomes(v1::Outcomes { outcomes })
         }
+        FromWorker::Idle(function) => Message::Idle(resident_to_wire(&function)),
         FromWorker::Returned(returned) => {
             let leases = returned.iter().map(|lease| v1::ReturnedLease {
                 fence: lease.fence.0,
@@ -67,6 +69,7 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
             let outcomes = outcomes.outcomes.into_iter().map(outcome_from_wire);
             FromWorker::Outcomes(outcomes.collect::<Result<_, _>>()?)
         }
+        Message::Idle(function) => FromWorker::Idle(resident_from_wire(function)),
         Message::Returned(returned) => {
             let returned = returned.leases.into_iter().map(|lease| match lease.staging_failure {
                 Some(reason) if !lease.started => {
@@ -106,6 +109,7 @@ pub fn lease_response(
         ToWorker::Kill(fences) => Message::Kill(fences_to_wire(&fences)),
         ToWorker::Recall(fences) => Message::Recall(fences_to_wire(&fences)),
         ToWorker::Stale => Message::Stale(v1::Stale {}),
+        ToWorker::Release(function) => Message::Release(resident_to_wire(&function)),
     };
     v1::LeaseResponse { sequence, message: Some(message) }
 }
@@ -135,6 +139,7 @@ pub fn to_worker(
         Message::Kill(fences) => ToWorker::Kill(fences_from_wire(fences)),
         Message::Recall(fences) => ToWorker::Recall(fences_from_wire(fences)),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
+        Message::Release(function) => ToWorker::Release(resident_from_wire(function)),
     };
     Ok(Sequenced { sequence: response.sequence, message })
 }
@@ -199,6 +204,14 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         unhealthy_reason: hello.unhealthy_reason.map(|reason| truncate_reason(&reason).to_owned()),
         held: held.collect::<Result<_, _>>()?,
     })
+}
+
+fn resident_to_wire(function: &ResidentFunction) -> v1::ResidentFunction {
+    v1::ResidentFunction { run_number: function.run.0, path: function.path.to_string() }
+}
+
+fn resident_from_wire(message: v1::ResidentFunction) -> ResidentFunction {
+    ResidentFunction { run: RunNo(message.run_number), path: message.path.into() }
 }
 
 fn fences_to_wire(fences: &[Fence]) -> v1::Fences {

@@ -139,6 +139,7 @@ impl ReplicaMachine {
                 | AgentOutput::Recall(_)
                 | AgentOutput::ExclusiveDeadline(_)
                 | AgentOutput::Forget(_)
+                | AgentOutput::ReleaseResidents(_)
                 | AgentOutput::Rejoin => {}
             }
         }

@@ -159,6 +159,7 @@ impl WorkerMachine {
                 AgentOutput::Recall(_)
                 | AgentOutput::Run(_)
                 | AgentOutput::ExclusiveDeadline(_)
+                | AgentOutput::ReleaseResidents(_)
                 | AgentOutput::Forget(_) => {}
             }
         }

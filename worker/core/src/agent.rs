@@ -2,14 +2,15 @@
 
 mod hello;
 mod outbox;
+mod residents;
 
 use std::sync::Arc;
 
 use dagmar_common::graph::Function;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    ExitReason, FromWorker, HeldFence, HelloResponse, LeaseVerdict, Outcome, Sequenced, StartTrial,
-    StartedTrial, ToWorker, TrialStatus,
+    ExitReason, FromWorker, HeldFence, HelloResponse, LeaseVerdict, Outcome, ResidentFunction,
+    Sequenced, StartTrial, StartedTrial, ToWorker, TrialStatus,
 };
 use dagmar_common::limits::{
     EXCLUSIVE_LEASE_TIME, EXCLUSIVE_REMAINING_MIN, OUTCOME_BATCH_DELAY, OUTCOME_BYTES_MAX,
@@ -17,6 +18,7 @@ use dagmar_common::limits::{
 use dagmar_common::time::{BootTime, Now, WallTime};
 pub use hello::WorkerIdentity;
 use outbox::Outbox;
+use residents::Residents;
 
 use crate::admission::Admission;
 use crate::fence_table::{FenceTable, Lease, LeasePhase, RecoveredLease, RecoveredState, TrialKey};
@@ -45,6 +47,7 @@ pub struct Agent {
     /// Why this worker takes no leases, and since when.
     unhealthy: Option<(String, BootTime)>,
     outbox: Outbox,
+    residents: Residents,
     exclusive_deadline: ExclusiveDeadline,
     /// The time since which outcomes wait in the outbox.
     outcomes_wait_since: Option<BootTime>,
@@ -67,6 +70,7 @@ impl Agent {
             is_shutting_down: false,
             unhealthy: None,
             outbox: Outbox::default(),
+            residents: Residents::default(),
             exclusive_deadline: ExclusiveDeadline::NotGranted,
             outcomes_wait_since: None,
             is_stale: false,
@@ -115,6 +119,7 @@ impl Agent {
             }
             out.push(AgentOutput::Run(start));
         }
+        self.check_residents(out);
         self.send_outbox(out);
         if self.is_stale && self.fences.is_empty() && !self.is_rejoining {
             self.is_rejoining = true;
@@ -126,7 +131,9 @@ impl Agent {
     pub fn next_wakeup(&self) -> Option<BootTime> {
         let flush_at = self.outcomes_wait_since.map(|since| since + OUTCOME_BATCH_DELAY);
         let stream = self.stream.as_ref().map(Stream::next_wakeup);
-        flush_at.into_iter().chain(stream).min()
+        let is_established = self.stream.as_ref().is_some_and(Stream::is_established);
+        let check_at = self.residents.next_check().filter(|_| is_established);
+        flush_at.into_iter().chain(stream).chain(check_at).min()
     }
 
     /// Every fence that the leader has not acknowledged, as a hello lists them.
@@ -237,6 +244,7 @@ impl Agent {
             ToWorker::Kill(fences) => fences.into_iter().for_each(|fence| self.kill(fence, out)),
             ToWorker::Recall(fences) => self.recall(fences, out),
             ToWorker::Stale => self.become_stale(),
+            ToWorker::Release(function) => self.on_release(function, out),
         }
     }
 
@@ -319,7 +327,12 @@ impl Agent {
             self.return_queued(older);
         }
         let has_process = self.fences.running_fence(&trial).is_some();
-        self.fences.insert(fence, Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued));
+        let mut lease = Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued);
+        lease.resident = ResidentFunction::of(&start);
+        if let Some(function) = &lease.resident {
+            self.residents.touch(function.clone(), self.now.boot);
+        }
+        self.fences.insert(fence, lease);
         if has_process {
             self.admission.park(trial, start);
         } else {
@@ -331,7 +344,13 @@ impl Agent {
     fn on_acknowledged(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
         fences.retain(|fence| {
             let has_ended = self.fences.get(*fence).is_some_and(|lease| lease.phase.has_ended());
-            has_ended && self.fences.remove(*fence).is_some_and(|lease| lease.is_recorded)
+            let Some(lease) = has_ended.then(|| self.fences.remove(*fence)).flatten() else {
+                return false;
+            };
+            if let Some(function) = lease.resident {
+                self.residents.touch(function, self.now.boot);
+            }
+            lease.is_recorded
         });
         if !fences.is_empty() {
             out.push(AgentOutput::Forget(fences));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{LeaseState, Outcome, TrialName};
+use dagmar_common::lease::{LeaseState, Outcome, ResidentFunction, TrialName};
 use dagmar_common::time::WallTime;
 
 use crate::io::StopCause;
@@ -81,12 +81,21 @@ pub(crate) struct Lease {
     pub start_reported: bool,
     /// The executor was asked to run the trial, so the disk may hold records of it.
     pub is_recorded: bool,
+    /// The function, if a resident process serves it.
+    pub resident: Option<ResidentFunction>,
     pub phase: LeasePhase,
 }
 
 impl Lease {
     pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: LeasePhase) -> Self {
-        Lease { trial, cpu_millis, start_reported: false, is_recorded: false, phase }
+        Lease {
+            trial,
+            cpu_millis,
+            start_reported: false,
+            is_recorded: false,
+            resident: None,
+            phase,
+        }
     }
 
     pub fn is_running(&self) -> bool {

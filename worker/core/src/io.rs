@@ -1,7 +1,9 @@
 //! The inputs and outputs through which a driver runs the agent.
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Outcome, Sequenced, StartTrial, ToWorker};
+use dagmar_common::lease::{
+    FromWorker, Outcome, ResidentFunction, Sequenced, StartTrial, ToWorker,
+};
 use dagmar_common::time::{BootTime, WallTime};
 
 /// An event that the driver reports to its agent. The time is passed with each turn.
@@ -79,6 +81,8 @@ pub enum AgentOutput {
     ExclusiveDeadline(BootTime),
     /// The leader has answered these fences; their records can be deleted.
     Forget(Vec<Fence>),
+    /// End the resident processes of this function, if there are any. None of them has a trial.
+    ReleaseResidents(ResidentFunction),
     /// The leader knows a newer incarnation of this worker, and the fence table is empty: join
     /// again under a fresh id, with a new agent.
     Rejoin,

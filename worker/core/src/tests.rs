@@ -16,6 +16,7 @@ use super::*;
 
 mod exclusive;
 mod health;
+mod residents;
 
 const FILLER_FENCES: std::ops::Range<u64> = 91..91 + SUPERVISOR_QUEUE_FACTOR as u64;
 
@@ -126,6 +127,7 @@ fn describe(output: &AgentOutput) -> String {
                 format!("hello{}", held.collect::<String>())
             }
             FromWorker::Heartbeat(_) => "beat".into(),
+            FromWorker::Idle(function) => format!("idle {}", function.path),
             FromWorker::Started(started) => {
                 format!("begun {:?}", started.iter().map(|one| one.fence.0).collect::<Vec<_>>())
             }
@@ -147,6 +149,7 @@ fn describe(output: &AgentOutput) -> String {
         AgentOutput::Recall(fences) => {
             format!("takes back {:?}", fences.iter().map(|fence| fence.0).collect::<Vec<_>>())
         }
+        AgentOutput::ReleaseResidents(function) => format!("releases {}", function.path),
         AgentOutput::Rejoin => "rejoins".into(),
         AgentOutput::ExclusiveDeadline(at) => {
             format!("until {}.{}", at.0 / 1_000_000, at.0 / 100_000 % 10)

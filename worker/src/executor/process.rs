@@ -179,6 +179,8 @@ impl TrialRunner {
         std::mem::take(&mut self.leftovers)
     }
 
+    pub fn release_residents(&self, _run: dagmar_common::ids::RunNo, _function: &str) {}
+
     /// Deletes the records of trials whose outcomes were acknowledged.
     pub fn acknowledge(&self, fences: &[Fence]) {
         let mut trials = self.shared.trials();

@@ -287,7 +287,8 @@ impl<'a> Report<'a> {
             let location = span.map(|span| self.source.location_of(span));
             return (location, excerpts(self.source, marks));
         };
-        let text = origin.text();
+        // A coordinator must not open a file that an untrusted text names.
+        let text = if self.files.is_some() { origin.text() } else { String::new() };
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();

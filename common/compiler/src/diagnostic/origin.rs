@@ -28,12 +28,16 @@ impl Origins {
         self.0.extend(named.map(|origin| (mapping, origin)));
     }
 
-    /// Finds the line that generated the text at `span`. The name of a step precedes its mapping on
-    /// the same line.
+    /// Finds the line that generated the text at `span`: in a mapping, or in the key before it,
+    /// such as the name of a step.
     pub fn find(&self, source: &Source<'_>, span: SourceSpan) -> Option<&Origin> {
+        let is_key_of = |mapping: &SourceSpan| {
+            let between = source.text.get(span.end as usize..mapping.start as usize);
+            between
+                .is_some_and(|text| text.chars().all(|c| c.is_whitespace() || "\"':".contains(c)))
+        };
         let contains = |(mapping, _): &&(SourceSpan, Origin)| {
-            let line = source.line_range(source.line_of(mapping.start));
-            line.start <= span.start as usize && span.start < mapping.end
+            (mapping.start..mapping.end).contains(&span.start) || is_key_of(mapping)
         };
         self.0.iter().find(contains).map(|(_, origin)| origin)
     }

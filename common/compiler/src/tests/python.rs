@@ -136,8 +136,10 @@ fn reuse_needs_a_python_function_that_is_not_exclusive() {
 fn reuse_in_a_container_is_a_warning() {
     check(
         "container: tools\nsteps:\n  a: {reuse: true, command_type: python, command: a.b}\n",
-        &["3:7 E0228 `reuse` has no effect in a container (each attempt starts a new process; use \
-           `batch` on the map to do more work in each)"],
+        &[
+            "3:7 E0228 `reuse` has no effect in a container (each attempt starts a new process; use \
+           `batch` on the map to do more work in each)",
+        ],
     );
 }
 

@@ -64,6 +64,7 @@ impl State {
             _ => None,
         };
         self.record_outputs(worker, &outcome.outputs);
+        self.runs.get_mut(lease.slot).record_resident(lease.node, worker);
         self.turn(lease.slot, entry, out).record_outcome(&lease, worker, outcome, memory_increase);
         self.enqueue_run(lease.slot);
     }

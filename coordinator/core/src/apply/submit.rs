@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph;
+use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, RunNo, SectionNo};
 use dagmar_common::record::{NodeCounts, RunStatus};
 use dagmar_common::scope::{Scope, ValueView};
@@ -11,8 +11,9 @@ use dagmar_common::value::Value;
 use crate::command::{ImportRun, Payload, StagedPart, SubmitRun};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::rules::EntryContext;
+use crate::state::graph::SharedGraph;
 use crate::state::node::NONE;
-use crate::state::run::{ReadyQueue, RunRow, SharedGraph, StoredContext};
+use crate::state::run::{ReadyQueue, RunRow, StoredContext};
 use crate::state::staging::ChunkError;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
@@ -108,7 +109,7 @@ impl State {
         })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
-        let queues = self.build_queues(&graph, Vec::new(), entry);
+        let queues = self.build_queues(&graph.tasks, Vec::new(), entry);
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
         run.context = context;
@@ -165,7 +166,8 @@ impl State {
     /// is not replicated state: a snapshot being written may hold it on one replica only.
     fn shared_graph(&mut self, payload: Payload) -> Result<Arc<SharedGraph>, Refusal> {
         let shared = |state: &State, digest: Digest| {
-            state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade)
+            let graph = state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade);
+            graph.filter(|graph| !graph.is_extended())
         };
         let (digest, graph) = match payload {
             // Bytes identical to those of a graph in memory need no second validation.
@@ -202,15 +204,15 @@ impl State {
         }
     }
 
-    /// Adds a queue for each class that the graph's tasks need and that has none, and maps tasks to
+    /// Adds a queue for each class that these tasks need and that has none, and maps tasks to
     /// queues.
     pub(super) fn build_queues(
         &mut self,
-        graph: &SharedGraph,
+        tasks: &[Arc<Task>],
         mut queues: Vec<ReadyQueue>,
         entry: EntryContext,
     ) -> (Vec<ReadyQueue>, Arc<[u32]>) {
-        let queue_of = graph.graph.tasks.iter().map(|task| {
+        let queue_of = tasks.iter().map(|task| {
             let class = self.scheduler.intern(task, entry.now);
             let existing = queues.iter().position(|queue| queue.class == class);
             existing.unwrap_or_else(|| {
@@ -269,6 +271,7 @@ fn new_run(
         paused_by: None,
         memory_increases: Default::default(),
         avoidances: Default::default(),
+        resident_workers: Default::default(),
         ended_nodes: Default::default(),
         free_frames: Default::default(),
         agenda: Vec::new(),

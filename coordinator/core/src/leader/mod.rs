@@ -17,7 +17,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Outcome, ReturnedLease, Sequenced, ToWorker};
+use dagmar_common::lease::{
+    FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced, ToWorker,
+};
 use dagmar_common::limits::{ENTRY_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::time::{BootTime, LogTime, Span};
 use known_worker::KnownWorker;
@@ -309,6 +311,7 @@ impl Leader {
             }
             FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes, out),
             FromWorker::Returned(returned) => self.on_returned(stream, returned),
+            FromWorker::Idle(function) => self.on_idle(stream, function, state),
             FromWorker::Heartbeat(heartbeat) => {
                 self.on_heartbeat(stream, message.sequence, &heartbeat, state, out);
             }
@@ -354,6 +357,18 @@ impl Leader {
             let known_worker = self.workers.entry(worker).or_default();
             known_worker.returned.extend(returned);
             known_worker.returned_by = incarnation;
+        }
+    }
+
+    /// Releases resident processes that will get no more work (lease rule L25). Otherwise there is
+    /// no answer, and the worker asks again.
+    fn on_idle(&mut self, stream: StreamNo, function: ResidentFunction, state: &impl StateView) {
+        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(established) = session.established() else { return };
+        // Before this leader is up, its state may lack the run.
+        if self.is_up && !state.needs_residents(established.worker, &function) {
+            session.enqueue_message(ToWorker::Release(function));
+            self.to_flush.insert(stream);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{Hello, StartTrial};
+use dagmar_common::lease::{Hello, ResidentFunction, StartTrial};
 use dagmar_common::time::LogTime;
 
 use crate::State;
@@ -35,6 +35,9 @@ pub trait StateView {
 
     /// The message that starts a lease; None if this worker no longer holds it.
     fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial>;
+
+    /// Whether this worker may still be granted a trial of the function.
+    fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +113,11 @@ impl StateView for State {
 
     fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
         self.start_message(worker, fence)
+    }
+
+    fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool {
+        let is_active = self.worker_no(worker).is_some_and(|no| !self.workers.get(no).is_draining);
+        is_active && self.may_call(function)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the leader alone over the real state: its proposals, messages and closed streams.
 
 mod ownership;
+mod residents;
 
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
@@ -215,6 +216,7 @@ fn describe_message(message: &ToWorker) -> String {
         ToWorker::Kill(fences) => format!("kill {}", list(fences)),
         ToWorker::Recall(fences) => format!("recall {}", list(fences)),
         ToWorker::Stale => "stale".into(),
+        ToWorker::Release(function) => format!("release {}", function.path),
     }
 }
 

@@ -51,8 +51,12 @@ impl State {
                 });
             match candidate {
                 Some((trial, (capacity, is_charged))) => {
-                    let local_worker =
-                        if is_charged { self.best_by_locality(trial, search.class) } else { None };
+                    let local_worker = if is_charged {
+                        self.best_by_resident(trial, search.class)
+                            .or_else(|| self.best_by_locality(trial, search.class))
+                    } else {
+                        None
+                    };
                     let capacity =
                         local_worker.map_or(capacity.min(self.ruleset.grants - grants), |_| 1);
                     let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);

@@ -5,6 +5,7 @@ pub(crate) mod class;
 mod grant;
 pub(crate) mod locality;
 mod recall;
+mod residents;
 
 use std::collections::{BTreeMap, BTreeSet};
 

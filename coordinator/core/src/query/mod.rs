@@ -8,6 +8,7 @@ mod end_reason;
 mod inputs;
 mod preceding_steps;
 mod records;
+pub(crate) mod residents;
 mod run_view;
 mod running;
 pub(crate) mod scope;

@@ -43,8 +43,12 @@ impl RunRow {
                 return Err(NOT_FOUND);
             }
             let group = self.groups.get(node.link);
-            let frames = self.composite(group).frames_with_key(key);
-            let (item, _) = frames.first().ok_or(NOT_FOUND)?;
+            let composite = self.composite(group);
+            let frames = composite.frames_with_key(key);
+            // A composite runs only one of the sections that were generated for it.
+            let frame =
+                frames.iter().find(|(_, body)| !composite.is_dynamic() || *body == group.body);
+            let (item, _) = frame.ok_or(NOT_FOUND)?;
             let is_match = |frame: &&FrameRow| {
                 !frame.is_free() && frame.group == node.link && frame.item == *item
             };

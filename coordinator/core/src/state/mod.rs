@@ -5,6 +5,7 @@ pub(crate) mod composite;
 pub(crate) mod cow_table;
 pub(crate) mod fifo;
 pub(crate) mod frame;
+pub(crate) mod graph;
 pub(crate) mod imported;
 pub(crate) mod lease;
 pub(crate) mod node;
@@ -22,9 +23,10 @@ use cow_table::{Column, Freeze};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{LogTime, WallTime};
+use graph::SharedGraph;
 use lease::Leases;
 use request::Requests;
-use run::{RunRow, SharedGraph};
+use run::RunRow;
 use staging::Staging;
 use timer::Timers;
 use worker::{LeaderEpoch, Workers};
@@ -232,11 +234,13 @@ impl RunTable {
         slot
     }
 
-    /// Replaces the graph of a run by one that has more sections.
-    pub fn extend_graph(&mut self, slot: u32, graph: Arc<SharedGraph>) {
-        self.graphs.insert(graph.digest, Arc::downgrade(&graph));
-        let old_digest = std::mem::replace(&mut self.get_mut(slot).graph, graph).digest;
+    /// Lets `change` modify the graph of a run, which is copied first if it is shared.
+    pub fn change_graph<T>(&mut self, slot: u32, change: impl FnOnce(&mut SharedGraph) -> T) -> T {
+        let graph = &mut self.get_mut(slot).graph;
+        let old_digest = graph.digest;
+        let result = change(Arc::make_mut(graph));
         self.remove_graph_if_unused(old_digest);
+        result
     }
 
     /// Removes the run from the state and keeps its summary.

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::context::{InvalidContext, RunContext};
-use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
-use dagmar_common::ids::{
-    CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
-};
+use dagmar_common::graph::{NodeKind, Section};
+use dagmar_common::ids::{Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo};
 use dagmar_common::record::{ApprovalDecision, NodeCounts, NodeRecord, RunStatus};
 use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
@@ -16,36 +14,10 @@ use dagmar_common::value::Value;
 use super::composite::GroupRow;
 use super::cow_table::{Column, Freeze};
 use super::frame::FrameRow;
+use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
 use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
 use super::trial::TrialRow;
-
-/// A graph, shared by the runs that use it.
-#[derive(Debug)]
-pub(crate) struct SharedGraph {
-    pub graph: Arc<Graph>,
-    pub digest: Digest,
-    pub tasks: Vec<Arc<Task>>,
-    /// Declared types of parameters.
-    pub parameter_kinds: Arc<ParameterKinds>,
-    /// Steps in one frame of each section.
-    pub step_counts: Vec<u64>,
-    /// Whether any section or composite has `fail_fast`.
-    pub has_fail_fast: bool,
-    /// For each map, the names that tasks in it declare in `returns`: they become lists.
-    pub list_outputs: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
-    /// Sections with finalizers.
-    pub finalizers: BTreeMap<SectionNo, SectionFinalizers>,
-}
-
-/// The finalizers of a section.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SectionFinalizers {
-    /// The number of steps that are not finalizers.
-    pub regular_steps: u32,
-    /// Finalizers that wait for all of these.
-    pub nodes: Vec<NodeNo>,
-}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredContext {
@@ -96,6 +68,8 @@ pub(crate) struct RunRow {
     pub memory_increases: BTreeMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
     pub avoidances: BTreeMap<u32, Avoidance>,
+    /// The workers that have run each function with `reuse`, the most recent first.
+    pub resident_workers: BTreeMap<Arc<str>, Vec<WorkerNo>>,
     pub first_index: LogIndex,
     pub last_index: LogIndex,
     pub counts: NodeCounts,
@@ -374,76 +348,4 @@ impl Freeze for Option<Box<RunRow>> {
             run.freeze();
         }
     }
-}
-
-impl SharedGraph {
-    pub fn new(graph: Graph, digest: Digest) -> Self {
-        let tasks = graph.tasks.iter().cloned().map(Arc::new).collect();
-        let steps = graph.sections.iter().map(|section| section.step_count() as u64).collect();
-        let kinds = Arc::new(ParameterKinds::of(&graph));
-        let has_fail_fast = !graph.fail_fast.is_empty()
-            || graph.composites.iter().any(|composite| composite.fail_fast);
-        let (finalizers, lists) = (section_finalizers(&graph), list_outputs(&graph));
-        let graph = Arc::new(graph);
-        SharedGraph {
-            graph,
-            digest,
-            tasks,
-            parameter_kinds: kinds,
-            step_counts: steps,
-            has_fail_fast,
-            list_outputs: lists,
-            finalizers,
-        }
-    }
-}
-
-fn list_outputs(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
-    let mut lists = BTreeMap::new();
-    if graph.tasks.iter().all(|task| task.returns.is_empty()) {
-        return lists;
-    }
-    let mut declared: Vec<BTreeSet<Arc<str>>> = vec![BTreeSet::new(); graph.sections.len()];
-    // A nested section has a higher number than its parent.
-    for (number, section) in graph.sections.iter().enumerate().rev() {
-        let mut names = BTreeSet::new();
-        for node in section.nodes() {
-            match section.kind(node) {
-                NodeKind::Task(task) => {
-                    names.extend(
-                        graph.task(task).returns.iter().map(|output| output.name.as_str().into()),
-                    );
-                }
-                NodeKind::Composite(number) => {
-                    let composite = graph.composite(number);
-                    let bodies = composite.sections().into_iter();
-                    let nested: BTreeSet<Arc<str>> = bodies
-                        .flat_map(|body| std::mem::take(&mut declared[body.0 as usize]))
-                        .collect();
-                    names.extend(nested.iter().cloned());
-                    if composite.is_map() && !nested.is_empty() {
-                        lists.insert(number, nested);
-                    }
-                }
-                NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
-            }
-        }
-        declared[number] = names;
-    }
-    lists
-}
-
-fn section_finalizers(graph: &Graph) -> BTreeMap<SectionNo, SectionFinalizers> {
-    let mut finalizers: BTreeMap<SectionNo, SectionFinalizers> = BTreeMap::new();
-    for condition in graph.conditions.iter().filter(|condition| condition.finalizer.is_some()) {
-        let section = finalizers.entry(condition.section).or_insert_with(|| SectionFinalizers {
-            regular_steps: graph.section(condition.section).step_count() as u32,
-            nodes: Vec::new(),
-        });
-        section.regular_steps -= 1;
-        if condition.ends_section {
-            section.nodes.push(condition.node);
-        }
-    }
-    finalizers
 }

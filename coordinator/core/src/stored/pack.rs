@@ -10,7 +10,7 @@ use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 
 use super::entry::open_at_level;
-use crate::state::run::SharedGraph;
+use crate::state::graph::SharedGraph;
 
 /// Size of one chunk with its envelope.
 const CHUNK_BYTES_MAX: usize = 1 << 20;

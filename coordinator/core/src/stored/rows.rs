@@ -217,6 +217,7 @@ fields!(RunRow {
     paused_by,
     memory_increases,
     avoidances,
+    resident_workers,
 });
 
 impl Pack for StoredContext {

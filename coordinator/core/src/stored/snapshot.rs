@@ -11,8 +11,8 @@ use dagmar_common::ids::{Digest, RunId};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::placement::WaitingRun;
 use crate::state::cow_table::Freeze;
+use crate::state::graph::SharedGraph;
 use crate::state::lease::LeaseRow;
-use crate::state::run::SharedGraph;
 use crate::state::{RunLocation, RunTable, State};
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
@@ -205,21 +205,24 @@ fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
     writer.varint(graphs.len() as u64);
     for (digest, graph) in graphs {
         digest.pack(writer);
+        writer.varint(graph.generated_bytes);
         writer.bytes(&graph::encode(&graph.graph));
     }
 }
 
 fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
     for _ in 0..reader.varint()? {
-        let digest = Digest::unpack(reader)?;
+        let (digest, generated_bytes) = (Digest::unpack(reader)?, reader.varint()?);
         let graph_error = |error: DecodeError| RestoreError::Graph(error.to_string());
         let mut assembler = GraphAssembler::default();
         assembler.push(&reader.bytes()?).map_err(graph_error)?;
         let (graph, actual) = assembler.finish().map_err(graph_error)?;
-        if actual != digest {
+        let mut graph = SharedGraph::new(graph, digest);
+        graph.generated_bytes = generated_bytes;
+        if !graph.is_extended() && actual != digest {
             return Err(RestoreError::Malformed("a graph that does not match its hash"));
         }
-        reader.graphs.insert(digest, Arc::new(SharedGraph::new(graph, digest)));
+        reader.graphs.insert(digest, Arc::new(graph));
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ fn run_commands() -> Vec<Command> {
         }),
         NodeDecision::False,
         NodeDecision::Error("no parameter".into()),
-        NodeDecision::Section(vec![6, 7]),
+        NodeDecision::Section(Payload::Inline(vec![6, 7])),
         NodeDecision::Items(Payload::Staged(digest)),
     ] {
         commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, decision });

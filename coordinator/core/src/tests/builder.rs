@@ -3,8 +3,8 @@
 use dagmar_common::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
-    NodeKind, Placement, Resources, Return, SecretSource, SectionBuilder, StepArgument, Task,
-    TaskCommand, VerifyError,
+    NodeKind, Placement, PythonFunction, Resources, Return, SecretSource, SectionBuilder,
+    StepArgument, Task, TaskCommand, VerifyError,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -459,4 +459,17 @@ fn add_section(graph: &mut Graph, steps: &[Step]) -> SectionNo {
 fn add_composite(graph: &mut Graph, mode: CompositeMode, fail_fast: bool) -> NodeKind {
     graph.composites.push(Composite { mode, fail_fast });
     NodeKind::Composite(CompositeNo(graph.composites.len() as u32 - 1))
+}
+
+/// Makes each task whose name starts with `f` a call of the resident function `m:f`.
+pub fn with_residents(mut graph: Graph) -> Graph {
+    for task in &mut graph.tasks {
+        if let Function::Process(command) = &mut task.function
+            && matches!(command, TaskCommand::Argv(argv) if argv[0].starts_with('f'))
+        {
+            let function = PythonFunction { path: "m:f".into(), ..PythonFunction::default() };
+            *command = TaskCommand::Python(PythonFunction { is_resident: true, ..function });
+        }
+    }
+    graph
 }

@@ -8,7 +8,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::retry::RetrySelection;
 
-use super::builder::{Step, StepKind, graph, map, stub, task, try_graph};
+use super::builder::{Step, StepKind, graph, map, stub, task, try_graph, with_residents};
 use super::harness::Harness;
 use super::random::{self, PARAMETERS, Rng, records, seeds};
 use crate::command::{Command, ImportRun, Payload};
@@ -120,6 +120,20 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         ran,
         ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "show"]
     );
+}
+
+#[test]
+fn a_step_keeps_its_result_if_only_reuse_has_changed() {
+    let original = with_residents(graph(&[task("f")]));
+    let mut harness = Harness::new(1);
+    harness.submit(&original, &[]);
+    harness.run_to_end(&[], &[]);
+    let mut changed = original.clone();
+    let Function::Process(TaskCommand::Python(function)) = &mut changed.tasks[0].function else {
+        panic!()
+    };
+    function.is_resident = false;
+    assert_eq!(plan(&harness, &original, &changed).reused_count(), 1);
 }
 
 #[test]

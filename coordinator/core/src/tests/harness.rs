@@ -403,7 +403,7 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             Err(error) => NodeDecision::Error(error.to_string().into()),
         },
         DecisionKind::Section { value, .. } => match sections.get(&value.unquoted()) {
-            Some(section) => NodeDecision::Section(graph::encode(section)),
+            Some(section) => NodeDecision::Section(Payload::Inline(graph::encode(section))),
             None => NodeDecision::Error("this is no section".into()),
         },
     };

@@ -23,6 +23,7 @@ mod placement;
 mod random;
 mod reacquire;
 mod requests;
+mod residents;
 mod retry;
 mod retry_step;
 mod scale;

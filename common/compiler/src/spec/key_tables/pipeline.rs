@@ -132,13 +132,9 @@ pub const PIPELINE: Keys = Keys {
             "The default Python interpreter or managed environment of all tasks.",
         )
         .guide("guides/python-steps"),
-        key(
-            "warm",
-            Boolean,
-            "The default of `warm` for all Python functions.",
-        )
-        .default("`true`")
-        .guide("guides/python-steps"),
+        key("warm", Boolean, "The default of `warm` for all Python functions.")
+            .default("`true`")
+            .guide("guides/python-steps"),
         key(
             "convert_values",
             Boolean,

@@ -1,0 +1,39 @@
+//! Affinity for resident processes: a step with `reuse` returns to a worker that has run its
+//! function, because that worker has already loaded what the function needs.
+//!
+//! This only chooses among workers with capacity; no step waits for a process. Changing the
+//! constant below needs a new rule level.
+
+use dagmar_common::ids::WorkerNo;
+
+use super::anti_affinity::ReadyTrial;
+use crate::state::State;
+use crate::state::run::RunRow;
+
+/// The number of workers tracked per function.
+const WORKERS_MAX: usize = 16;
+
+impl RunRow {
+    /// Records that a worker has run the task at `row`.
+    pub(crate) fn record_resident(&mut self, row: u32, worker: WorkerNo) {
+        let task = self.task_of(row).map(|task| self.graph.graph.task(task));
+        let Some(function) = task.and_then(|task| task.resident_function()) else { return };
+        let workers = self.resident_workers.entry(function.into()).or_default();
+        workers.retain(|other| *other != worker);
+        workers.truncate(WORKERS_MAX - 1);
+        workers.insert(0, worker);
+    }
+}
+
+impl State {
+    /// Among the workers with capacity that the trial does not avoid, chooses the one that has run
+    /// its function last.
+    pub(super) fn best_by_resident(&self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
+        let run = self.runs.get(trial.slot);
+        let function = run.graph.graph.task(run.task_of(trial.row)?).resident_function()?;
+        run.resident_workers.get(function)?.iter().copied().find(|worker| {
+            self.capacity_at(class, *worker, false).is_some()
+                && self.avoided_until(run, trial.row, class, *worker).is_none()
+        })
+    }
+}

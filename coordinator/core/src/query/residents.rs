@@ -1,0 +1,121 @@
+//! Whether a run has more work for a function with `reuse`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::lease::ResidentFunction;
+use dagmar_common::limits::RESIDENT_SEARCH_ROWS_MAX;
+
+use crate::state::State;
+use crate::state::composite::GroupRow;
+use crate::state::node::NONE;
+use crate::state::run::RunRow;
+
+/// Where a graph calls its resident functions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CallIndex {
+    by_function: BTreeMap<String, CallSites>,
+    /// Steps that run generated sections, which can call any function.
+    generated: CallSites,
+}
+
+/// Some nodes, and all composites around them.
+#[derive(Clone, Debug, Default)]
+struct CallSites(BTreeMap<SectionNo, BTreeSet<NodeNo>>);
+
+impl CallIndex {
+    fn of(graph: &Graph) -> Self {
+        let mut index = CallIndex::default();
+        for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+            for node in section.nodes() {
+                let sites = match section.kind(node) {
+                    NodeKind::Task(task) => {
+                        let Some(path) = graph.task(task).resident_function() else { continue };
+                        index.by_function.entry(path.to_owned()).or_default()
+                    }
+                    NodeKind::Composite(it) if graph.composite(it).is_dynamic() => {
+                        &mut index.generated
+                    }
+                    _ => continue,
+                };
+                sites.insert(graph, (number, node));
+            }
+        }
+        index
+    }
+
+    /// The nodes of a section that can lead to a call. The last come first: they usually end last.
+    fn nodes(&self, function: &str, section: SectionNo) -> impl Iterator<Item = NodeNo> {
+        let sites = self.by_function.get(function).into_iter().chain([&self.generated]);
+        let nodes = sites.filter_map(move |sites| sites.0.get(&section));
+        nodes.flat_map(|nodes| nodes.iter().rev().copied())
+    }
+}
+
+impl CallSites {
+    fn insert(&mut self, graph: &Graph, site: (SectionNo, NodeNo)) {
+        let mut next = Some(site);
+        while let Some((section, node)) = next
+            && self.0.entry(section).or_default().insert(node)
+        {
+            next = graph.section(section).parent();
+        }
+    }
+}
+
+impl State {
+    /// Whether a step that has not ended may call the function, however long it still has to wait.
+    /// Only open frames are examined, so the number of items in a map does not matter.
+    pub fn may_call(&self, function: &ResidentFunction) -> bool {
+        let run = self.runs.slot(function.run).map(|slot| self.runs.get(slot));
+        run.is_some_and(|run| run.is_live() && run.may_call(&function.path))
+    }
+}
+
+impl RunRow {
+    fn may_call(&self, function: &str) -> bool {
+        let index = self.graph.calls.get_or_init(|| CallIndex::of(&self.graph.graph));
+        let calls = |section| index.nodes(function, section).next().is_some();
+        let mut examined = 0;
+        let mut is_over_limit = || {
+            examined += 1;
+            examined > RESIDENT_SEARCH_ROWS_MAX
+        };
+        for frame in self.frames.iter() {
+            if is_over_limit() {
+                return true;
+            }
+            if frame.is_free() {
+                continue;
+            }
+            for row in index.nodes(function, frame.section).map(|node| frame.row(node)) {
+                let node = self.nodes.get(row);
+                let has_work = if node.status.has_ended() {
+                    false
+                } else if self.task_of(row).is_some() || node.link == NONE {
+                    true
+                } else {
+                    self.future_sections(self.groups.get(node.link)).any(calls)
+                };
+                if has_work || is_over_limit() {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// The sections of the frames that a running composite may still open.
+    fn future_sections(&self, group: &GroupRow) -> impl Iterator<Item = SectionNo> {
+        let end = match self.mode(group) {
+            _ if group.is_truncated() => group.next,
+            CompositeMode::Parallel { .. } => group.count,
+            // One frame stands for all items or iterations.
+            CompositeMode::Loop { max_iterations, .. } => (group.next + 1).min(*max_iterations),
+            _ => (group.next + 1).min(group.count),
+        };
+        let frames = (group.next..end).chain(group.retried.iter().copied());
+        frames.map(move |frame| self.body(group, frame))
+    }
+}

@@ -1,0 +1,180 @@
+//! The graph of a run with what is derived from it, and its extension by generated sections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use dagmar_common::graph::{DeclaredSecrets, Graph, NodeKind, ParameterKinds, Task};
+use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
+
+use crate::query::residents::CallIndex;
+use crate::ruleset::Ruleset;
+
+/// A graph, shared by the runs that use it.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedGraph {
+    pub graph: Arc<Graph>,
+    /// The hash of the encoded graph. Hashing an extended graph again would take too long, so its
+    /// digest is derived from the previous one and from that of the new section.
+    pub digest: Digest,
+    /// What generated sections have added; 0 for a graph as it was submitted.
+    pub generated_bytes: u64,
+    pub tasks: Vec<Arc<Task>>,
+    /// Declared types of parameters.
+    pub parameter_kinds: Arc<ParameterKinds>,
+    /// Steps in one frame of each section.
+    pub step_counts: Vec<u64>,
+    /// Whether any section or composite has `fail_fast`.
+    pub has_fail_fast: bool,
+    /// For each map, the names that tasks in it declare in `returns`: they become lists.
+    pub list_outputs: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
+    /// Sections with finalizers.
+    pub finalizers: BTreeMap<SectionNo, SectionFinalizers>,
+    secrets: DeclaredSecrets,
+    /// Built when a worker first asks about a resident process.
+    pub calls: OnceLock<CallIndex>,
+}
+
+/// The finalizers of a section.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SectionFinalizers {
+    /// The number of steps that are not finalizers.
+    pub regular_steps: u32,
+    /// Finalizers that wait for all of these.
+    pub nodes: Vec<NodeNo>,
+}
+
+/// A verified section that a step has generated.
+pub(crate) struct GeneratedSection {
+    pub graph: Graph,
+    /// The hash and the length of its encoding.
+    pub digest: Digest,
+    pub bytes: u64,
+}
+
+impl SharedGraph {
+    pub fn new(graph: Graph, digest: Digest) -> Self {
+        let mut secrets = DeclaredSecrets::default();
+        secrets.add(&graph.tasks);
+        let mut shared = SharedGraph {
+            digest,
+            generated_bytes: 0,
+            tasks: graph.tasks.iter().cloned().map(Arc::new).collect(),
+            parameter_kinds: Arc::new(ParameterKinds::of(&graph)),
+            step_counts: Vec::new(),
+            has_fail_fast: has_fail_fast(&graph),
+            list_outputs: BTreeMap::new(),
+            finalizers: BTreeMap::new(),
+            secrets,
+            calls: OnceLock::new(),
+            graph: Arc::new(graph),
+        };
+        shared.derive_new_sections();
+        shared
+    }
+
+    pub fn is_extended(&self) -> bool {
+        self.generated_bytes > 0
+    }
+
+    /// Adds the section that the composite at `node` runs for the value `source`. A map can add
+    /// thousands, so the cost must not grow with the graph. After an error, nothing has changed.
+    pub fn extend(
+        &mut self,
+        node: (SectionNo, NodeNo),
+        source: Digest,
+        section: GeneratedSection,
+        ruleset: &Ruleset,
+    ) -> Result<(), String> {
+        let GeneratedSection { graph: section, digest, bytes } = section;
+        let steps = self.step_counts.iter().sum::<u64>() + section.step_count() as u64;
+        if steps > u64::from(ruleset.generated_steps) {
+            return Err(format!(
+                "with this section, the run has more than {} steps; replace repeated steps by a map",
+                ruleset.generated_steps
+            ));
+        }
+        // All tasks mask all secrets, so a new one makes each of them larger.
+        let mut secrets = self.secrets.clone();
+        let first_changed = if secrets.add(&section.tasks) { 0 } else { self.tasks.len() };
+        let changed = self.tasks.len() + section.tasks.len() - first_changed;
+        let generated_bytes =
+            self.generated_bytes + bytes + changed as u64 * secrets.bytes() as u64;
+        if generated_bytes > u64::from(ruleset.generated_kib) << 10 {
+            return Err(format!(
+                "the generated sections of this run exceed {} MiB; pass large values as outputs of \
+                 steps",
+                ruleset.generated_kib >> 10
+            ));
+        }
+        let (kinds, fails_fast) = (ParameterKinds::of(&section), has_fail_fast(&section));
+
+        let graph = Arc::make_mut(&mut self.graph);
+        graph.add_dynamic_section(node, source, section)?;
+        secrets.propagate(&mut graph.tasks[first_changed..]);
+        self.tasks.truncate(first_changed);
+        self.tasks.extend(graph.tasks[first_changed..].iter().cloned().map(Arc::new));
+        if kinds.iter().next().is_some() {
+            Arc::make_mut(&mut self.parameter_kinds).append(kinds);
+        }
+        self.has_fail_fast |= fails_fast;
+        (self.secrets, self.generated_bytes) = (secrets, generated_bytes);
+        self.calls = OnceLock::new();
+        self.derive_new_sections();
+
+        // No encoded graph starts with a zero byte.
+        let position = [node.0.0.to_le_bytes(), node.1.0.to_le_bytes()].concat();
+        let parts: [&[u8]; 5] = [&[0], &self.digest.0, &position, &source.0, &digest.0];
+        self.digest = Digest::of(&parts.concat());
+        Ok(())
+    }
+
+    /// Fills the tables for the sections that they do not cover yet.
+    fn derive_new_sections(&mut self) {
+        let (graph, first) = (&*self.graph, self.step_counts.len());
+        for (number, section) in (first as u32..).map(SectionNo).zip(&graph.sections[first..]) {
+            self.step_counts.push(section.step_count() as u64);
+            let names = returned_names(graph, number);
+            if !names.is_empty() {
+                for map in enclosing_maps(graph, number) {
+                    self.list_outputs.entry(map).or_default().extend(names.iter().cloned());
+                }
+            }
+        }
+        let known = graph.conditions.partition_point(|it| (it.section.0 as usize) < first);
+        for condition in graph.conditions[known..].iter().filter(|it| it.finalizer.is_some()) {
+            let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
+            let section = self.finalizers.entry(condition.section);
+            let section = section.or_insert(SectionFinalizers { regular_steps, nodes: Vec::new() });
+            section.regular_steps -= 1;
+            if condition.ends_section {
+                section.nodes.push(condition.node);
+            }
+        }
+    }
+}
+
+fn has_fail_fast(graph: &Graph) -> bool {
+    !graph.fail_fast.is_empty() || graph.composites.iter().any(|composite| composite.fail_fast)
+}
+
+/// The names in the `returns` of the tasks of a section other than the root, which is in no map.
+fn returned_names(graph: &Graph, number: SectionNo) -> BTreeSet<Arc<str>> {
+    let section = graph.section(number);
+    if section.parent().is_none() {
+        return BTreeSet::new();
+    }
+    let tasks = section.nodes().filter_map(|node| match section.kind(node) {
+        NodeKind::Task(task) => Some(graph.task(task)),
+        _ => None,
+    });
+    tasks.flat_map(|task| &task.returns).map(|output| output.name.as_str().into()).collect()
+}
+
+fn enclosing_maps(graph: &Graph, section: SectionNo) -> impl Iterator<Item = CompositeNo> {
+    let parent = |section| graph.section(section).parent();
+    let nodes = std::iter::successors(parent(section), move |(section, _)| parent(*section));
+    nodes.filter_map(|(section, node)| match graph.section(section).kind(node) {
+        NodeKind::Composite(number) if graph.composite(number).is_map() => Some(number),
+        _ => None,
+    })
+}

@@ -1,0 +1,70 @@
+//! When resident processes end (lease rule L25).
+//!
+//! Only the leader knows whether a run has more work for a function. The agent asks until it is
+//! told to release the processes, so a lost message or a new leader needs no special handling.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::lease::{FromWorker, ResidentFunction};
+use dagmar_common::limits::{RESIDENT_IDLE_DELAY, RESIDENT_POLL_INTERVAL};
+use dagmar_common::time::BootTime;
+
+use super::Agent;
+use crate::fence_table::FenceTable;
+use crate::io::AgentOutput;
+
+/// The functions that may have resident processes here, each with the time of its next check.
+#[derive(Debug, Default)]
+pub(super) struct Residents(BTreeMap<ResidentFunction, BootTime>);
+
+impl Residents {
+    /// Records that a lease of the function has arrived or ended.
+    pub fn touch(&mut self, function: ResidentFunction, now: BootTime) {
+        self.0.insert(function, now + RESIDENT_IDLE_DELAY);
+    }
+
+    pub fn next_check(&self) -> Option<BootTime> {
+        self.0.values().copied().min()
+    }
+}
+
+impl Agent {
+    /// Carries out the leader's answer, unless a lease of the function has arrived since.
+    pub(super) fn on_release(&mut self, function: ResidentFunction, out: &mut Vec<AgentOutput>) {
+        let is_leased = leased_functions(&self.fences).contains(&function);
+        if !is_leased && self.residents.0.remove(&function).is_some() {
+            out.push(AgentOutput::ReleaseResidents(function));
+        }
+    }
+
+    /// Reports the functions without leases whose check is due. A worker that takes no more leases
+    /// does not need to ask.
+    pub(super) fn check_residents(&mut self, out: &mut Vec<AgentOutput>) {
+        let now = self.now.boot;
+        let Some(next_check) = self.residents.next_check() else { return };
+        if self.is_stale || self.is_shutting_down || self.identity.cpu_millis == 0 {
+            let leased = leased_functions(&self.fences);
+            self.residents.0.retain(|function, check_at| {
+                *check_at = now + RESIDENT_POLL_INTERVAL;
+                let is_leased = leased.contains(function);
+                out.extend((!is_leased).then(|| AgentOutput::ReleaseResidents(function.clone())));
+                is_leased
+            });
+            return;
+        }
+        let stream = self.stream.as_mut().filter(|stream| stream.is_established());
+        let Some(stream) = stream.filter(|_| next_check <= now) else { return };
+        let leased = leased_functions(&self.fences);
+        for (function, check_at) in self.residents.0.iter_mut().filter(|(_, at)| **at <= now) {
+            *check_at = now + RESIDENT_POLL_INTERVAL;
+            if !leased.contains(function) {
+                stream.send(FromWorker::Idle(function.clone()), out);
+            }
+        }
+    }
+}
+
+/// An ended trial counts until its outcome is recorded: before that, the leader sees it as work.
+fn leased_functions(fences: &FenceTable) -> BTreeSet<&ResidentFunction> {
+    fences.iter().filter_map(|(_, lease)| lease.resident.as_ref()).collect()
+}
