@@ -134,6 +134,7 @@ def test_forks_survive_their_server_and_later_steps_get_a_new_one(project: Proje
     }
     run, server = start_waiting(project, steps)
     os.kill(server, signal.SIGKILL)
+    wait_until("the server is gone", lambda: not os.path.exists(f"/proc/{server}"))
     project.write("go")
     assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
     assert project.logs("after") == "false true\n"

@@ -34,6 +34,37 @@ fn composites_run_the_frames_that_a_local_run_has() {
 }
 
 #[test]
+fn maps_over_files_and_a_matrix_with_allowed_failures_give_the_same_results() {
+    let pipeline = r#"
+parameters: {rates: [1, 2]}
+steps:
+  make:
+    command: data=$DAGMAR_SCRATCH/data; mkdir $data; echo 1 > $data/a.txt; echo 2 > $data/b.csv
+    returns: [{name: data, type: dir}]
+  files:
+    type: map
+    needs: [make]
+    iterate_on: data
+    iterate_as: file
+    glob: '*.txt'
+    branch: {steps: {read: {command: 'text=$(cat "$file")', returns: [text]}}}
+  sweep:
+    type: map
+    matrix: {rate: $rates, depth: [3]}
+    allow_failures: all
+    branch:
+      steps:
+        fit: {command: 'test $rate = 2; score=$rate$depth', returns: [score]}
+        keep: {command: 'true', needs: [fit]}
+  best:
+    needs: [files, sweep]
+    with: {text: $text, score: $score, failed: $failed_items}
+    command: test "$text $score" = '[1] [23]'
+"#;
+    assert_eq!(assert_same_as_local(pipeline, &[]), Phase::Succeeded);
+}
+
+#[test]
 fn failures_lead_to_handlers_and_closing_steps() {
     assert_eq!(assert_same_as_local(HANDLED_FAILURE, &[]), Phase::Succeeded);
     assert_eq!(assert_same_as_local(UNHANDLED_FAILURE, &[]), Phase::Failed);

@@ -1,12 +1,16 @@
 //! Sections that steps generate at run time.
 
-use dagmar_common::graph::{CompositeMode, Graph, SecretSource};
+use dagmar_common::graph::{CompositeMode, Graph, SecretSource, encode};
+use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Mode, Step, composite, graph, map, task};
 use super::harness::Harness;
-use crate::command::Command;
+use crate::command::{Command, NodeDecision, Payload, StagedPart};
+use crate::effect::Reply;
 use crate::query::DecisionKind;
+use crate::ruleset::Ruleset;
+use crate::state::graph::SharedGraph;
 
 /// Runs the section that the value of `parameter` names.
 fn dynamic(name: &str, parameter: &str) -> Step {
@@ -96,4 +100,91 @@ fn a_recursive_section_fails_at_the_depth_limit() {
     let mut harness = setup(&[("again", graph(&[dynamic("s", "made")]))]);
     let run = harness.submit(&graph(&[dynamic("s", "made")]), &[("made", "again")]);
     assert_eq!(harness.ended[&run], RunStatus::Failed);
+}
+
+/// A run that waits for its section, and the decision that refers to this one as staged.
+fn awaiting_staged(section: &Graph) -> (Harness, Command, Command) {
+    let (mut harness, outer) = (Harness::new(1), graph(&[dynamic("s", "made")]));
+    harness.expect_run(&outer);
+    let submit = harness.submission("run-1", &outer, &[("made", "x")]);
+    harness.apply(vec![Command::Submit(submit)]);
+    let (run, node) = harness.decision_requests.pop().unwrap();
+    let ticket = harness.state.decision_request(run, node).unwrap().ticket;
+    let bytes = encode(section);
+    let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
+    let stage = Command::Stage { part: StagedPart::Graph, digest, offset: 0, total, bytes };
+    let decision = NodeDecision::Section(Payload::Staged(digest));
+    (harness, stage, Command::Decided { run, node, ticket, decision })
+}
+
+#[test]
+fn a_staged_section_runs_once_it_is_verified() {
+    let (mut harness, stage, decided) = awaiting_staged(&graph(&[task("a")]));
+    assert_eq!(harness.apply(vec![stage, decided.clone()]), [Reply::Done, Reply::RetryLater]);
+    assert_eq!(harness.apply(vec![decided]), [Reply::Done]);
+    assert_eq!(harness.running_paths(), ["s.dag.a"]);
+    assert!(harness.state.staging.payloads.is_empty());
+}
+
+#[test]
+fn a_section_that_is_not_staged_any_more_is_requested_again() {
+    let (mut harness, _, decided) = awaiting_staged(&graph(&[task("a")]));
+    harness.apply(vec![decided]);
+    assert_eq!(harness.decision_requests.len(), 1);
+}
+
+#[test]
+fn the_staged_section_of_a_cancelled_run_is_discarded() {
+    let (mut harness, stage, decided) = awaiting_staged(&graph(&[task("a")]));
+    harness.apply(vec![stage]);
+    harness.cancel(RunNo(1));
+    assert_eq!(harness.apply(vec![decided]), [Reply::Dropped]);
+    assert!(harness.state.staging.payloads.is_empty());
+}
+
+#[test]
+fn the_sections_of_a_run_share_its_limits() {
+    let large = |name: &str| graph(&[task(name).with(&[("text", &"x".repeat(600))])]);
+    let limits = [
+        (Ruleset { generated_kib: 1, ..Ruleset::current() }, "sections of this run exceed"),
+        (Ruleset { generated_steps: 3, ..Ruleset::current() }, "more than 3 steps"),
+    ];
+    for (ruleset, reason) in limits {
+        let mut harness = setup(&[("one", large("a")), ("two", large("b"))]);
+        harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
+        let steps = [map("m", "xs", &[dynamic("s", "x")])];
+        let run = harness.submit(&graph(&steps), &[("xs", r#"["one", "two"]"#)]);
+        assert_eq!(harness.state.graph(run).unwrap().sections.len(), 3);
+        let records = format!("{:?}", Vec::from_iter(harness.state.node_records(run).unwrap()));
+        assert!(records.contains(reason), "{records}");
+    }
+}
+
+/// A replica that restores a snapshot derives everything from the whole graph.
+#[test]
+fn an_extended_graph_equals_one_that_is_built_at_once() {
+    let with_secret = |name: &str, steps: &[Step]| {
+        let mut section = graph(steps);
+        section.tasks[0].secrets.names = vec![name.to_owned()];
+        section
+    };
+    let inner = map("n", "xs", &[task("b").returns("y")]).with_fail_fast();
+    let one = with_secret("K", &[task("a").returns("x"), inner, task("end").when("always()")]);
+    let sections =
+        [("one", one), ("two", with_secret("L", &[task("c")])), ("three", graph(&[task("d")]))];
+    let mut harness = setup(&sections);
+    let submitted = graph(&[task("first"), map("m", "xs", &[dynamic("s", "x")])]);
+    harness.submit(&submitted, &[("xs", r#"["one", "two", "three"]"#)]);
+
+    let extended = &harness.state.runs.get(0).graph;
+    let decoded = dagmar_common::graph::decode(&encode(&extended.graph)).unwrap();
+    assert_eq!(decoded, *extended.graph);
+    assert!(decoded.extends_graph(&submitted));
+    assert_eq!(decoded.tasks[0].secrets.masked, ["K", "L"]);
+    assert!(decoded.task_at("m.0.s.dag.a").is_some() && decoded.task_at("m.1.s.dag.c").is_some());
+    let derived = |it: &SharedGraph| {
+        let tables = (it.tasks.clone(), it.step_counts.clone(), it.has_fail_fast);
+        (tables, it.list_outputs.clone(), it.finalizers.clone())
+    };
+    assert_eq!(derived(extended), derived(&SharedGraph::new(decoded, extended.digest)));
 }

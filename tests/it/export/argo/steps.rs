@@ -102,6 +102,29 @@ fn a_value_given_at_export_applies_even_if_it_is_not_an_input() {
 }
 
 #[test]
+fn a_function_with_reuse_gets_its_exact_arguments_after_a_notice() {
+    let project = argo_project(
+        "
+steps:
+  a:
+    command_type: python
+    command: 'flow:show'
+    reuse: true
+    convert_values: false
+    with: {name: model.bin, options: {rates: [1e-05, {deep: null}]}}
+",
+    );
+    let source =
+        "from pathlib import Path\ndef show(name: Path, options): print(repr(name), options)";
+    project.write("flow.py", source);
+    let compiled =
+        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
+    assert!(compiled.err.contains("`reuse` has no effect on Argo"), "{compiled:?}");
+    let output = execute(&project, &["a"]);
+    assert_eq!(output.out, "'model.bin' {'rates': [1e-05, {'deep': None}]}\n", "{output:?}");
+}
+
+#[test]
 fn a_step_that_the_plan_lacks_is_refused() {
     let project = argo_project("steps: {a: {command: 'true'}}");
     export(&project);
