@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::escaped;
-use crate::session::{Session, print_json, print_line};
+use crate::session::{Session, print_line};
 
 /// Exports a pipeline for the engine that the configuration selects, to the given file or the
 /// configured one. `requested_engine` comes from the command line. `format` is the format
@@ -94,7 +94,7 @@ pub fn export(
         OutputFormat::Table => print_line(line)?,
         OutputFormat::Json => {
             session.hint(&line);
-            print_json(&json!({ "written": name }))?;
+            session.response.print(&format!("{:#}\n", json!({ "written": name })))?;
         }
     }
 

@@ -8,6 +8,7 @@ use dagmar_submission::RetryRequestError;
 
 use crate::exit::Exit;
 use crate::render::{Screen, error};
+use crate::session::Response;
 
 /// The result of a command.
 pub type CommandResult = Result<Exit, Failure>;
@@ -57,10 +58,10 @@ impl Failure {
         exit
     }
 
-    /// Prints the failure as JSON on stdout, for a command whose progress is on stderr.
-    pub fn print_json_to_stdout(&self) -> Exit {
+    /// Prints the failure as the JSON result of a command whose progress is on stderr.
+    pub fn respond(&self, response: &Response) -> Exit {
         let (text, exit) = self.render(&Screen::plain(), true);
-        let _ = io::stdout().write_all(text.as_bytes());
+        let _ = response.print(&text);
         exit
     }
 

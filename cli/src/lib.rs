@@ -22,7 +22,7 @@ use commands::{Arguments, Command};
 use failure::Failure;
 use options::ColorChoice;
 use render::Screen;
-use session::Session;
+use session::{Response, Session};
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main() -> ExitCode {
@@ -44,13 +44,14 @@ pub fn main() -> ExitCode {
     let as_json = arguments.command.as_ref().is_some_and(Command::reports_json_errors);
     let prints_run_log = arguments.command.as_ref().is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
-    let color = arguments.color;
+    let (color, response) = (arguments.color, Response::new(arguments.response_file.clone()));
     let result = Session::new(color)
+        .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
         .and_then(|session| commands::execute(&session, arguments));
     match result {
         Ok(exit) => exit.into(),
-        Err(failure) if prints_run_log => failure.print_json_to_stdout().into(),
+        Err(failure) if prints_run_log => failure.respond(&response).into(),
         Err(failure) => {
             failure.print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json).into()
         }

@@ -1,8 +1,9 @@
 //! What every command gets: the services, the project, and the terminal.
 
 use std::fmt::Display;
+use std::fs::File;
 use std::io::{BufWriter, Stdout, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -42,7 +43,34 @@ pub struct Session {
     pub color: ColorChoice,
     pub out: Screen,
     pub err: Screen,
+    pub response: Response,
     stderr: Arc<Stderr>,
+}
+
+/// Where the JSON result of a run goes. A program that names a file can leave stdout, which may be
+/// a terminal, to the logs of steps.
+#[derive(Clone, Debug, Default)]
+pub struct Response {
+    file: Option<PathBuf>,
+}
+
+impl Response {
+    pub fn new(file: Option<PathBuf>) -> Self {
+        Response { file }
+    }
+
+    pub fn print(&self, text: &str) -> std::io::Result<()> {
+        let mut out = self.open()?;
+        out.write_all(text.as_bytes())?;
+        out.flush()
+    }
+
+    fn open(&self) -> std::io::Result<Box<dyn Write>> {
+        Ok(match &self.file {
+            Some(file) => Box::new(File::create(file)?),
+            None => Box::new(stdout()),
+        })
+    }
 }
 
 /// The run, step or attempt that an argument refers to.
@@ -95,8 +123,13 @@ impl Session {
             color,
             out: Screen::stdout(color),
             err: Screen::stderr(color),
+            response: Response::default(),
             stderr,
         })
+    }
+
+    pub fn with_response(self, response: Response) -> Self {
+        Session { response, ..self }
     }
 
     /// The one place that chooses between a cluster and, without an address, the directory.
@@ -176,7 +209,7 @@ impl Session {
             path: format_step_path(target.path.as_deref().unwrap_or_default()),
             attempt: target.attempt.unwrap_or_default(),
         })?;
-        let mut out = stdout();
+        let mut out = self.response.open()?;
         for chunk in chunks {
             out.write_all(chunk?.as_bytes())?;
         }

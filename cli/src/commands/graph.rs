@@ -70,8 +70,9 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
             Error::new(Code::Usage, "--timeline only supports `-o svg` and `-o html`").into()
         );
     }
-    let is_run =
-        |target: &&str| arguments.timeline || !session.project.root().join(target).is_file();
+    let is_pipeline =
+        |target: &str| target == source::STDIN || session.project.root().join(target).is_file();
+    let is_run = |target: &&str| arguments.timeline || !is_pipeline(target);
     if let Some(reference) = target.filter(is_run) {
         let (service, RunTarget { run, path, .. }) =
             (&*session.service, session.resolve(reference)?);

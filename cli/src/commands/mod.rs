@@ -74,6 +74,9 @@ pub struct Arguments {
     /// File containing the coordinator's token. Not needed on the coordinator's machine
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// Write the JSON result of a run to this file, and leave stdout to the logs of its steps
+    #[arg(long, global = true, value_name = "FILE", hide = true)]
+    pub response_file: Option<PathBuf>,
 
     #[command(subcommand)]
     pub command: Option<Command>,

@@ -26,7 +26,8 @@ from dagmar.runtime.step_api import (
 )
 
 if TYPE_CHECKING:
-    from dagmar.client.runs import Run, RunFailed
+    from dagmar.client.runs import Run, RunFailed, RunList, runs
+    from dagmar.client.steps import RunStep
     from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
     from dagmar.compat.pipeline import Pipeline
     from dagmar.compat.steps import (
@@ -61,7 +62,8 @@ _LAZY_EXPORTS = {
     "errors": ["Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
-    "client.runs": ["Run", "RunFailed"],
+    "client.runs": ["Run", "RunFailed", "RunList", "runs"],
+    "client.steps": ["RunStep"],
     "compat.steps": [
         "Approval",
         "AsyncPythonTask",
@@ -109,6 +111,8 @@ __all__ = [
     "PythonTask",
     "Run",
     "RunFailed",
+    "RunList",
+    "RunStep",
     "Section",
     "ShellJob",
     "ShellTask",
@@ -133,6 +137,7 @@ __all__ = [
     "pickled",
     "put_in_catalog",
     "put_object",
+    "runs",
     "set_parameter",
     "start_interactive_session",
     "task",

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
+import selectors
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import IO, Any
+from dataclasses import dataclass, field
+from typing import IO, Any, TextIO
 
 from dagmar.errors import Error, PipelineError
+from dagmar.runtime.proxy import SOCKET_VARIABLE
 
 #: Users of runnable set this variable to retry a run instead of starting a new one.
 RETRY_VARIABLE = "RUNNABLE_RETRY_RUN_ID"
@@ -20,11 +24,17 @@ RETRY_VARIABLE = "RUNNABLE_RETRY_RUN_ID"
 #: The exit code for invalid input.
 _EXIT_USAGE = 2
 
+#: Makes the binary redraw lines with a carriage return, although its output is a pipe.
+_REDRAW_VARIABLE = "DAGMAR_REDRAW"
+
+_CHUNK_BYTES = 1 << 16
+
 
 def binary() -> str:
     """`DAGMAR_BIN`, or the binary next to this interpreter, or the one in `PATH`."""
     if configured := os.environ.get("DAGMAR_BIN"):
-        return configured
+        # Commands can run in another directory.
+        return os.path.abspath(configured) if os.sep in configured else configured
     sibling = os.path.join(os.path.dirname(sys.executable), "dagmar")
     found = sibling if os.access(sibling, os.X_OK) else shutil.which("dagmar")
     if found is None:
@@ -34,7 +44,8 @@ def binary() -> str:
 
 def environment() -> dict[str, str]:
     """The environment for the binary, such that steps use the interpreter of this process."""
-    env = {k: v for k, v in os.environ.items() if k not in ("VIRTUAL_ENV", RETRY_VARIABLE)}
+    removed = ("VIRTUAL_ENV", RETRY_VARIABLE, SOCKET_VARIABLE)
+    env = {name: value for name, value in os.environ.items() if name not in removed}
     if sys.prefix != sys.base_prefix:
         return {**env, "VIRTUAL_ENV": sys.prefix}
     path = [os.path.dirname(sys.executable), env.get("PATH", os.defpath)]
@@ -50,12 +61,78 @@ def temporary_file(text: str = "") -> Iterator[IO[str]]:
         yield file
 
 
-def query(args: Sequence[str], stdin: str = "") -> str:
+@dataclass(frozen=True)
+class Response:
+    """How a command that starts or follows a run has ended."""
+
+    code: int
+    #: The description of a run or of an exported workflow.
+    body: dict[str, Any]
+    #: What the steps of an inline run have raised, by step path.
+    exceptions: Mapping[str, BaseException] = field(default_factory=dict)
+
+    @classmethod
+    def parse(cls, code: int, text: str) -> Response:
+        """Raises if the command has printed an error instead."""
+        try:
+            body = json.loads(text)
+        except ValueError:
+            raise Error(f"`dagmar` exited with code {code} without a response") from None
+        if "run_id" not in body and "written" not in body:
+            raise _exception(body)
+        return cls(code, body)
+
+
+@dataclass(frozen=True)
+class Target:
+    """Where runs are: on a cluster, or in a directory."""
+
+    on: str = ""
+    local: bool = False
+    #: Remembered, so that a run can still be read after the program has changed its directory.
+    directory: str = field(default_factory=os.getcwd)
+
+    def command(self, args: Sequence[str]) -> list[str]:
+        return [binary(), *args, *self._flags()]
+
+    def query(self, *args: str, stdin: str = "") -> str:
+        return query([*args, *self._flags()], stdin, self.directory)
+
+    def query_json(self, *args: str) -> Any:
+        return json.loads(self.query(*args, "--output", "json"))
+
+    def follow(self, args: Sequence[str], stdin: str = "", logs: bool = False) -> Response:
+        """Runs a command and shows its progress, and with `logs` the output of steps."""
+        with temporary_file(stdin) as input_file, tempfile.NamedTemporaryFile() as response:
+            flags = ["--logs", "--response-file", response.name] if logs else []
+            env = environment()
+            if "ipykernel" in sys.modules:
+                env.setdefault(_REDRAW_VARIABLE, "1")
+            process = subprocess.Popen(
+                self.command([*args, "--output", "json", *flags]),
+                stdin=input_file,
+                stdout=_destination(sys.stdout, sys.__stdout__) if logs else response,
+                stderr=_destination(sys.stderr, sys.__stderr__),
+                cwd=self.directory,
+                env=env,
+            )
+            code = _wait(process)
+            response.seek(0)
+            return Response.parse(code, response.read().decode())
+
+    def _flags(self) -> list[str]:
+        if self.on:
+            return ["--on", self.on]
+        return ["--local"] if self.local else []
+
+
+def query(args: Sequence[str], stdin: str = "", directory: str | None = None) -> str:
     """Runs a command silently and returns its stdout."""
     result = subprocess.run(
         [binary(), *args],
         input=stdin,
         capture_output=True,
+        cwd=directory,
         encoding="utf-8",
         errors="replace",
         check=False,
@@ -66,57 +143,44 @@ def query(args: Sequence[str], stdin: str = "") -> str:
         error = json.loads(result.stderr)
     except ValueError:
         cls = PipelineError if result.returncode == _EXIT_USAGE else Error
-        raise cls(result.stderr.strip()) from None
+        raise cls((result.stderr or result.stdout).strip()) from None
     raise _exception(error)
 
 
-def run_with_progress(args: Sequence[str], stdin: str = "") -> tuple[int, dict[str, Any]]:
-    """Runs a command and shows its progress. Returns its exit code and its JSON response."""
-    with temporary_file(stdin) as input_file, temporary_file() as output_file:
-        code = _wait([binary(), *args], input_file, output_file)
-        output_file.seek(0)
-        return code, parse_response(code, output_file.read())
-
-
-def parse_response(code: int, stdout: str) -> dict[str, Any]:
-    """Parses the description of a run or an exported workflow. Raises if it is an error instead."""
-    try:
-        response: dict[str, Any] = json.loads(stdout)
-    except ValueError:
-        raise Error(f"`dagmar` exited with code {code} without a response") from None
-    if "run_id" not in response and "written" not in response:
-        raise _exception(response)
-    return response
-
-
-def _wait(command: Sequence[str], stdin: IO[str], stdout: IO[str]) -> int:
+def _destination(stream: TextIO, original: TextIO | None) -> int | None:
+    """In a notebook or a test, a standard stream is an object that the binary cannot inherit."""
     sys.stdout.flush()
-    # In a notebook or a test, `sys.stderr` is replaced with an object that has no descriptor.
-    inherits_stderr = sys.stderr is sys.__stderr__
-    process = subprocess.Popen(
-        command,
-        stdin=stdin,
-        stdout=stdout,
-        stderr=None if inherits_stderr else subprocess.PIPE,
-        env=environment(),
-        encoding="utf-8",
-        errors="replace",
-    )
+    return None if stream is original else subprocess.PIPE
+
+
+def _wait(process: subprocess.Popen[bytes]) -> int:
+    """Forwards the output of a process as it comes, because a progress bar ends no line."""
     interrupted = False
-    while True:
-        try:
-            for line in process.stderr or ():
-                sys.stderr.write(line)
-            code = process.wait()
-            break
-        except KeyboardInterrupt:
-            # The binary received the same signal, and is cancelling the run.
-            interrupted = True
-    if process.stderr:
-        process.stderr.close()
+    with process, selectors.DefaultSelector() as selector:
+        for pipe, stream in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+            if pipe is not None:
+                decoder = codecs.getincrementaldecoder("utf-8")("replace")
+                selector.register(pipe, selectors.EVENT_READ, (stream, decoder))
+        while process.returncode is None:
+            try:
+                while selector.get_map():
+                    for key, _ in selector.select():
+                        _forward(selector, key)
+                process.wait()
+            except KeyboardInterrupt:
+                # The binary received the same signal, and is cancelling the run.
+                interrupted = True
     if interrupted:
         raise KeyboardInterrupt
-    return code
+    return process.returncode
+
+
+def _forward(selector: selectors.BaseSelector, key: selectors.SelectorKey) -> None:
+    (stream, decoder), chunk = key.data, os.read(key.fd, _CHUNK_BYTES)
+    if not chunk:
+        selector.unregister(key.fd)
+    stream.write(decoder.decode(chunk, final=not chunk))
+    stream.flush()
 
 
 def _exception(error: Mapping[str, Any]) -> Error:

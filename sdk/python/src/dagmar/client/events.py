@@ -45,10 +45,10 @@ class _Parser:
 async def stream(
     command: Sequence[str],
     stdin: str,
-    on_exit: Callable[[int, dict[str, Any]], object],
+    on_exit: Callable[[binary.Response], object],
     with_source: bool,
 ) -> AsyncIterator[Any]:
-    """Runs a command and yields the events of all steps. `on_exit` gets its code and response."""
+    """Runs a command and yields the events of all steps. `on_exit` gets its response."""
     # Not an asyncio subprocess: that warns if its loop ends first, as it may after `break`.
     with binary.temporary_file(stdin) as input_file:
         env = binary.environment()
@@ -72,4 +72,4 @@ async def stream(
         raise
     finally:
         code = await asyncio.shield(loop.run_in_executor(None, process.wait))
-    on_exit(code, binary.parse_response(code, response))
+    on_exit(binary.Response.parse(code, response))

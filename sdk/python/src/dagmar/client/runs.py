@@ -1,72 +1,30 @@
-"""Starts runs, and gives access to their results."""
+"""Runs, and lists of them."""
 
 from __future__ import annotations
 
-import atexit
-import json
-import os
-import re
-import shutil
-import sys
-import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, overload
 
-from dagmar.authoring import locations
-from dagmar.client import binary
-from dagmar.compat.steps import check_options
-from dagmar.errors import Error, PipelineError
-from dagmar.runtime import data, objects
-from dagmar.runtime.values import references
+from dagmar.client import displays, steps, tables
+from dagmar.client.binary import Response, Target
+from dagmar.client.run_log import parse_time
+from dagmar.client.steps import RunStep, Snapshot
+from dagmar.client.stored import LazyValues, Store, decode_name, visible
+from dagmar.errors import Error
 
 if TYPE_CHECKING:
-    from dagmar.compat.pipeline import Pipeline
+    from dagmar.authoring.pipelines import PipelineFunction
 
+_END_PHRASES = {"succeeded": "succeeded", "failed": "failed", "cancelled": "was cancelled"}
 
-#: The content hash that names a file in the catalog.
-_HASH = re.compile("[0-9a-f]{64}$")
+#: How many run logs are requested at once.
+_CONCURRENT_QUERIES = 8
 
-#: Limits the length of a command line.
-_MAX_FILES_PER_DOWNLOAD = 1000
-
-#: Characters that JSON allows unescaped and YAML does not.
-_YAML_UNSAFE = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
-
-_STATUS_PHRASES = {
-    "PROCESSING": "is running",
-    "SUCCESS": "succeeded",
-    "FAIL": "failed",
-    "CANCELLED": "was cancelled",
-}
-
-
-class RunOptions(TypedDict, total=False):
-    """Options for a run. They correspond to the flags of `dagmar run`."""
-
-    parameters: Mapping[str, Any]
-    "Parameter values. They keep their types and override all other sources."
-    parameters_file: str | os.PathLike[str]
-    "A file with parameter values."
-    config: str | os.PathLike[str]
-    "A [configuration file](configuration.md)."
-    run_id: str
-    "The ID of the run. By default one is generated."
-    tag: str
-    "A label for the run log."
-    use_cached: str
-    "An earlier run whose results are reused for unchanged steps."
-    jobs: int
-    "The number of CPUs that steps may use at once."
-    isolated: bool
-    "Run each step in a copy of the project, as on a cluster."
-    trace: bool
-    "Record which files each step reads and writes."
-    on: str
-    "The address of a cluster, or a name from `dagmar context`."
-    local: bool
-    "Run in this directory, even if `DAGMAR_ADDR` is set or inside a step on a cluster."
+#: Executes the arguments of `dagmar retry` with the definitions of this process.
+Retry = Callable[[Sequence[str]], Response]
 
 
 class RunFailed(Error):
@@ -82,140 +40,214 @@ class RunFailed(Error):
 class Run:
     """A handle to a run. `Run("brave-otter-1")` refers to an existing run by its ID."""
 
-    def __init__(
-        self, id: str, log: dict[str, Any] | None = None, on: str = "", local: bool = False
-    ) -> None:
+    def __init__(self, id: str, on: str = "", local: bool = False) -> None:
         self.id = id
-        self._log = log
-        #: The cluster of the run; "" for a run in this directory.
-        self.on = on
-        self._local = local
+        self._location = Target(on, local)
+        self._store = Store(self._location)
+        self._retry: Retry | None = None
+        #: What is known about the run and cannot change, because the run has ended.
+        self._final: dict[str, Any] = {}
+
+    @classmethod
+    def _at(cls, target: Target, id: str, retry: Retry | None = None) -> Run:
+        run = cls(id)
+        run._location, run._store, run._retry = target, Store(target), retry
+        return run
+
+    @property
+    def on(self) -> str:
+        """The cluster of the run, if one was named."""
+        return self._location.on
 
     @property
     def log(self) -> dict[str, Any]:
         """The run log, as `dagmar show RUN -o json` prints it. Refreshed until the run ends."""
-        if self._log is not None:
-            return self._log
-        log: dict[str, Any] = json.loads(self._query("show", self.id, "--output", "json"))
-        self._log = log if log["status"] != "PROCESSING" else None
-        return log
+        return self._snapshot().log
 
     @property
     def status(self) -> str:
-        """`PROCESSING`, `SUCCESS`, `FAIL` or `CANCELLED`."""
-        return str(self.log["status"])
+        """`running`, `succeeded`, `failed` or `cancelled`.
+
+        A run that needs somebody to act is `paused`, `awaiting_approval` or `interrupted`.
+        """
+        return str(self._summary()["state"])
 
     @property
-    def parameters(self) -> dict[str, Any]:
-        """The final parameters, including the values that steps returned."""
-        return {name: self._expand(value) for name, value in self.log["parameters"].items()}
+    def tag(self) -> str:
+        """The label that the run was started with."""
+        return str(self._summary()["tag"])
+
+    @property
+    def submitted(self) -> datetime:
+        """When the run, or its latest retry, was submitted."""
+        return parse_time(self._summary()["submitted"])
+
+    @property
+    def duration(self) -> timedelta | None:
+        """How long the run, or its latest retry, took; None until it has ended."""
+        summary = self._summary()
+        if not summary["ended"]:
+            return None
+        return parse_time(summary["ended"]) - parse_time(summary["submitted"])
+
+    @property
+    def result(self) -> Any:
+        """What the pipeline returns. Waits for the run, and raises `RunFailed` unless it succeeds.
+
+        Files and directories are temporary copies, which last until the program ends.
+        """
+        if "result" not in self._final:
+            self.wait()
+            self._final["result"] = self._store.load(self._stored_result())
+        return self._final["result"]
+
+    @property
+    def parameters(self) -> Mapping[str, Any]:
+        """The arguments of a `@pipeline`. For other pipelines, all final parameters as JSON."""
+        log = self.log
+        if _is_from_function(log):
+            return LazyValues(self._store, visible(log["parameters_at_start"]))
+        return dict(self._store.expand(visible(log["parameters"])))
 
     @property
     def metrics(self) -> dict[str, Any]:
-        """The metrics of all steps. If several steps track the same name, the last one wins."""
-        metrics = {}
-        for step in _leaf_steps(self.log["steps"]):
-            metrics.update(step["user_defined_metrics"])
-        return {name: self._expand(value) for name, value in metrics.items()}
+        """The last value of each metric.
+
+        A metric of several steps, or of the items of a map, is a dictionary by step.
+        """
+        return steps.metrics_by_name(self._metrics())
+
+    @property
+    def steps(self) -> list[RunStep]:
+        """The steps at the top level of the pipeline."""
+        return [RunStep(self, node.path) for node in self._snapshot().root.parts]
 
     @property
     def files(self) -> Mapping[str, Path]:
         """The path of each file that `dagmar catalog ls -r` lists. It is fetched on first use."""
-        listing = json.loads(self._query("catalog", "ls", self.id, "-r", "--output", "json"))
         hashes = {
-            _decode_name(row.get("path_bytes", row["path"])): row["sha256"]
-            for row in listing
+            decode_name(row.get("path_bytes", row["path"])): row["sha256"]
+            for row in self._target.query_json("catalog", "ls", self.id, "-r")
             if row["type"] == "file" and "sha256" in row
         }
         return _Artifacts(self, hashes)
 
     def __getitem__(self, name: str) -> Any:
-        """The final value of a parameter. Objects are loaded, and files and directories are paths.
+        """The step with this name or path, as a `RunStep`.
 
-        These paths are temporary copies, which last until the program ends.
+        Unless the run is of a `@pipeline`, the final value of a parameter takes precedence.
         """
-        value = self._with_paths(self._expand(self.log["parameters"][name]))
-        hashes = [reference["sha256"] for reference in references(value)]
-        paths = dict(zip(hashes, self._download(hashes)))
-        return data.replace_references(value, lambda it: _load_object(paths[it["sha256"]]))
+        snapshot = self._snapshot()
+        if not _is_from_function(snapshot.log) and name in snapshot.log["parameters"]:
+            return self._store.load(snapshot.log["parameters"][name])
+        return RunStep(self, steps.find(snapshot.root, name).path)
+
+    #: Without this, Python would iterate by calling `__getitem__` with numbers.
+    __iter__ = None
+
+    def to_pandas(self) -> Any:
+        """A data frame with a row for each step: its arguments, status, metrics and result."""
+        snapshot = self._snapshot()
+        return steps.steps_frame(self, snapshot, snapshot.root.parts, snapshot.root)
+
+    def history(self, all_attempts: bool = False) -> Any:
+        """A data frame with a row for each logged value, beside the arguments of its step."""
+        return steps.history_frame(self, "", all_attempts)
 
     def output(self, step: str = "") -> str:
         """Returns the log of one step, or of all steps."""
-        return self._query("logs", f"{self.id}/{step}" if step else self.id)
+        return self._target.query("logs", f"{self.id}/{step}" if step else self.id)
 
-    def watch(self) -> Run:
-        """Shows the progress until the run ends. Raises `RunFailed` unless it succeeds."""
-        return self._follow("wait", self.id)
+    def wait(self, timeout: float | None = None, logs: bool = False) -> Run:
+        """Shows the progress until the run ends. Raises `RunFailed` unless it succeeds.
+
+        After `timeout` seconds it raises `Error`, and the run continues.
+        """
+        if "snapshot" in self._final and not logs:
+            if self.status != "succeeded":
+                raise RunFailed(self)
+            return self
+        flags = [] if timeout is None else [f"--timeout={round(timeout * 1000)}ms"]
+        return self._finish(self._target.follow(["wait", self.id, *flags], logs=logs))
 
     def retry(self, *steps: str, keep_successful: bool = False) -> Run:
         """Retries the failed and the changed steps, or the named ones, and everything downstream.
 
-        With `keep_successful`, changed inputs do not make a successful step run again.
+        It uses the current code: that of the files, or in a notebook that of the cells. With
+        `keep_successful`, changed inputs do not make a successful step run again.
         """
-        flags = [arg for step in steps for arg in ("--step", step)]
+        args = ["retry", self.id, *(f"--step={step}" for step in steps)]
         if keep_successful:
-            flags.append("--keep-successful")
-        return self._follow("retry", self.id, *flags)
+            args.append("--keep-successful")
+        self._final.clear()
+        return self._finish((self._retry or self._target.follow)(args))
 
     def cancel(self) -> None:
         """Cancels the run."""
-        self._query("cancel", self.id)
+        self._target.query("cancel", self.id)
 
     def why(self) -> str:
         """Summarizes the status of the run, with the steps that failed."""
-        steps = _leaf_steps(self.log["steps"])
-        failures = [_describe_failure(step) for step in steps if step["status"] == "FAIL"]
-        more = f" and {len(failures) - 3} more" if len(failures) > 3 else ""
-        details = ": " + ", ".join(failures[:3]) + more if failures else ""
-        return f"{self.id} {_STATUS_PHRASES[self.status]}{details}"
+        snapshot = self._snapshot()
+        state = snapshot.log["state"]
+        phrase = _END_PHRASES.get(state, f"is {state.replace('_', ' ')}")
+        failures = steps.describe_failures(snapshot.root) if state != "succeeded" else ""
+        return f"{self.id} {phrase}{failures}"
 
     def __repr__(self) -> str:
-        return f"<Run {self.id!r}{' ' + self.status if self._log else ''}>"
+        return f"<Run {self.id!r}{' ' + self.status if self._final else ''}>"
 
-    def _download(self, hashes: list[str]) -> list[Path]:
-        """The paths of files in the local catalog, after downloading any that are missing."""
-        catalog = _catalog_dir()
-        missing = [digest for digest in hashes if not (catalog / digest).exists()]
-        for start in range(0, len(missing), _MAX_FILES_PER_DOWNLOAD):
-            self._query("catalog", "path", *missing[start : start + _MAX_FILES_PER_DOWNLOAD])
-        return [catalog / digest for digest in hashes]
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return displays.bundle(self, "text/html", lambda: displays.run(self))
 
-    def _with_paths(self, value: Any) -> Any:
-        """Replaces file and directory values by copies, which last until the program ends."""
-        found: list[dict[str, Any]] = []
-        _replace_files(value, found.append)
-        if not found:
-            return value
-        directory = tempfile.mkdtemp(prefix="dagmar-")
-        atexit.register(shutil.rmtree, directory, ignore_errors=True)
-        command = ["catalog", "get-values", directory, *self._target_flags()]
-        binary.query(command, json.dumps(found))
-        names = (_decode_name(reference["name"]) for reference in found)
-        paths = (Path(directory, str(index), name) for index, name in enumerate(names))
-        return _replace_files(value, lambda _: next(paths))
+    @property
+    def _target(self) -> Target:
+        return self._location
 
-    def _expand(self, value: Any) -> Any:
-        """Inlines large values, which the run log stores only as hashes."""
-        if isinstance(value, list):
-            return [self._expand(item) for item in value]
-        if not isinstance(value, dict):
-            return value
-        if set(value) != {"dagmar_value", "bytes"} or not _HASH.match(str(value["dagmar_value"])):
-            return {key: self._expand(item) for key, item in value.items()}
-        return json.loads(self._download([value["dagmar_value"]])[0].read_bytes())
+    def _finish(self, response: Response) -> Run:
+        """Takes the response of a command that has waited for the run. Raises if it has failed."""
+        snapshot = self._remember(response.body)
+        if response.code == 0:
+            return self
+        for step in snapshot.root.failures()[:1]:
+            if error := response.exceptions.get(step.path):
+                note = f"raised by the step `{step.path}` of the run {self.id}"
+                # `add_note` needs Python 3.11.
+                vars(error).setdefault("__notes__", []).append(note)
+                raise error
+        raise RunFailed(self)
 
-    def _follow(self, *args: str) -> Run:
-        self._log = None
-        code, log = binary.run_with_progress([*args, "--output", "json", *self._target_flags()])
-        return _finished({"on": self.on, "local": self._local}, code, log)
+    def _wait_silently(self) -> None:
+        self._remember(self._target.follow(["wait", self.id, "--quiet"]).body)
 
-    def _query(self, *args: str) -> str:
-        return binary.query([*args, *self._target_flags()])
+    def _snapshot(self) -> Snapshot:
+        snapshot: Snapshot | None = self._final.get("snapshot")
+        return snapshot or self._remember(self._target.query_json("show", self.id))
 
-    def _target_flags(self) -> list[str]:
-        if self.on:
-            return ["--on", self.on]
-        return ["--local"] if self._local else []
+    def _remember(self, log: dict[str, Any]) -> Snapshot:
+        # The ID may have been a prefix, or `@latest`.
+        self.id, snapshot = log["run_id"], Snapshot(log, self._store)
+        if log["state"] in _END_PHRASES:
+            self._final.update(snapshot=snapshot, summary=log)
+        return snapshot
+
+    def _summary(self) -> Mapping[str, Any]:
+        """The fields that the run log shares with a row of `dagmar ls`."""
+        return self._final.get("summary") or self.log
+
+    def _metrics(self) -> list[dict[str, Any]]:
+        has_ended, rows = bool(self._final), self._final.get("metrics")
+        if rows is None:
+            rows = self._target.query_json("metrics", self.id)
+            if has_ended:
+                self._final["metrics"] = rows
+        return list(rows)
+
+    def _stored_result(self, log: Mapping[str, Any] | None = None) -> Any:
+        log = log or self.log
+        if log["state"] != "succeeded":
+            return None
+        return self._store.resolve(log.get("result"), log["parameters"])
 
 
 class ExportedWorkflow(Run):
@@ -225,11 +257,94 @@ class ExportedWorkflow(Run):
         super().__init__("")
         self.file = Path(file)
 
-    def _target_flags(self) -> list[str]:
-        raise Error(f"no run was started: {self.file} was exported for another engine")
-
     def __repr__(self) -> str:
         return f"<ExportedWorkflow {str(self.file)!r}>"
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return {"text/plain": repr(self)}
+
+    @property
+    def _target(self) -> Target:
+        raise Error(f"no run was started: {self.file} was exported for another engine")
+
+    def _finish(self, response: Response) -> Run:
+        return self
+
+
+class RunList(Sequence[Run]):
+    """The runs that `runs` has found, newest first."""
+
+    def __init__(self, target: Target, summaries: Sequence[Mapping[str, Any]]) -> None:
+        self._target, self._summaries = target, summaries
+        self._runs = [Run._at(target, summary["run_id"]) for summary in summaries]
+        for index, summary in enumerate(summaries):
+            if summary["state"] in _END_PHRASES:
+                self._runs[index]._final["summary"] = summary
+
+    def to_pandas(self) -> Any:
+        """A data frame with a row for each run: its status, parameters, metrics and result."""
+        tables.pandas()
+        with ThreadPoolExecutor(_CONCURRENT_QUERIES) as pool:
+            loaded = list(pool.map(lambda run: (run, run.log, run.metrics), self._runs))
+        store = Store(self._target)
+        results = tables.result_cells(store, [run._stored_result(log) for run, log, _ in loaded])
+        rows = [
+            {
+                tables.OWN: {
+                    "status": log["state"],
+                    "tag": log["tag"],
+                    "submitted": parse_time(log["submitted"]),
+                    "duration": steps.seconds(run.duration),
+                },
+                "parameter": tables.argument_cells(store, visible(log["parameters_at_start"])),
+                "metric": {name: it for name, it in metrics.items() if not isinstance(it, dict)},
+                "result": results[index],
+            }
+            for index, (run, log, metrics) in enumerate(loaded)
+        ]
+        return tables.data_frame(rows, [run.id for run in self._runs], "run")
+
+    @overload
+    def __getitem__(self, index: int) -> Run: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> RunList: ...
+
+    def __getitem__(self, index: int | slice) -> Run | RunList:
+        if isinstance(index, slice):
+            return RunList(self._target, self._summaries[index])
+        return self._runs[index]
+
+    def __len__(self) -> int:
+        return len(self._runs)
+
+    def __repr__(self) -> str:
+        return repr(self._runs)
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return displays.bundle(self, "text/html", lambda: displays.run_list(self._summaries))
+
+
+def runs(
+    pipeline: PipelineFunction | str | None = None,
+    *,
+    status: str | Sequence[str] = (),
+    tag: str = "",
+    limit: int | None = None,
+    on: str = "",
+    local: bool = False,
+) -> RunList:
+    """Returns the runs of this directory or of a cluster, newest first.
+
+    `pipeline` is a pipeline or its name. `status` is one or several of `running`, `succeeded`,
+    `failed`, `cancelled` and `interrupted`.
+    """
+    name = pipeline if pipeline is None or isinstance(pipeline, str) else pipeline.name
+    statuses = [status] if isinstance(status, str) else status
+    filters = [("pipeline", name), ("tag", tag), *(("state", it) for it in statuses)]
+    flags = [f"--{flag}={value}" for flag, value in filters if value]
+    target = Target(on, local)
+    return RunList(target, target.query_json("ls", "--all", *flags)[:limit])
 
 
 class _Artifacts(Mapping[str, Path]):
@@ -237,12 +352,11 @@ class _Artifacts(Mapping[str, Path]):
         self._run, self._hashes = run, hashes
 
     def __getitem__(self, name: str) -> Path:
-        path = _catalog_dir() / self._hashes[name]
+        path = self._run._store.catalog / self._hashes[name]
         if path.exists():
             return path
         # By name, because a hash does not show which pack has a small file.
-        argument = f"{self._run.id}:{name}"
-        return Path(json.loads(self._run._query("catalog", "path", argument, "-o", "json"))[0])
+        return Path(self._run._target.query_json("catalog", "path", f"{self._run.id}:{name}")[0])
 
     def __contains__(self, name: object) -> bool:
         return name in self._hashes
@@ -257,126 +371,6 @@ class _Artifacts(Mapping[str, Path]):
         return f"<files {list(self)}>"
 
 
-def _load_object(path: Path) -> Any:
-    # Steps import this program under its file name, so pickles name its classes that way.
-    sys.modules.setdefault(Path(locations.main_script()).stem, sys.modules["__main__"])
-    with path.open("rb") as file:
-        return objects.read(file)
-
-
-def _leaf_steps(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """All steps that contain no others. Siblings come in order of completion."""
-    for step in sorted(steps.values(), key=lambda step: step.get("ended_index") or 0):
-        if not step["branches"]:
-            yield step
-        for branch in step["branches"].values():
-            yield from _leaf_steps(branch["steps"])
-
-
-def _catalog_dir() -> Path:
-    return Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
-
-
-def _decode_name(name: str | list[int]) -> str:
-    """JSON has a name that is not UTF-8 as a list of bytes."""
-    return name if isinstance(name, str) else os.fsdecode(bytes(name))
-
-
-def _replace_files(value: Any, replace: Callable[[dict[str, Any]], Any]) -> Any:
-    if isinstance(value, list):
-        return [_replace_files(item, replace) for item in value]
-    if not isinstance(value, dict):
-        return value
-    if value.get("dagmar_data") in ("file", "dir"):
-        return replace(value)
-    return {key: _replace_files(item, replace) for key, item in value.items()}
-
-
-def _describe_failure(step: Mapping[str, Any]) -> str:
-    attempts = step["attempts"]
-    message = attempts[-1]["message"] if attempts else step["message"]
-    return f"`{step['path']}`" + (f" ({message})" if message else "")
-
-
-def run(pipeline: Pipeline, options: RunOptions) -> Run:
-    code, response = binary.run_with_progress(_run_args(options), _run_stdin(pipeline, options))
-    return _finished(options, code, response)
-
-
-def submit(pipeline: Pipeline, options: RunOptions) -> Run:
-    args = [*_run_args(options), "--detach", "--quiet"]
-    _, response = binary.run_with_progress(args, _run_stdin(pipeline, options))
-    if "written" in response:
-        return ExportedWorkflow(response["written"])
-    return Run(response["run_id"], None, options.get("on", ""), options.get("local", False))
-
-
-def stream(pipeline: Pipeline, options: RunOptions, with_source: bool) -> AsyncIterator[Any]:
-    from dagmar.client import events
-
-    command = [binary.binary(), *_run_args(options), "--logs"]
-    stdin = _run_stdin(pipeline, options)
-    return events.stream(command, stdin, partial(_finished, options), with_source)
-
-
-def _finished(options: RunOptions, code: int, response: dict[str, Any]) -> Run:
-    """The result of a command that waited for a run. Raises `RunFailed` unless it succeeded."""
-    if "written" in response:
-        return ExportedWorkflow(response["written"])
-    result = Run(response["run_id"], response, options.get("on", ""), options.get("local", False))
-    if code != 0:
-        raise RunFailed(result)
-    return result
-
-
-def serialize(pipeline: Pipeline) -> str:
-    """The pipeline as JSON that is also valid YAML."""
-    # One entry per line lets the compiler map an error back to its step.
-    return _dumps(pipeline.document(), indent=0)
-
-
-def _dumps(value: Any, indent: int | None = None) -> str:
-    try:
-        text = json.dumps(
-            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_to_string
-        )
-    except (TypeError, ValueError) as error:
-        raise PipelineError(str(error)) from None
-    return _YAML_UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
-
-
-def _to_string(value: Any) -> Any:
-    for method in ("isoformat", "__fspath__"):
-        if hasattr(value, method):
-            return getattr(value, method)()
-    raise TypeError(f"{value!r} is not valid in a pipeline; use a string, number, list or dict")
-
-
-def _run_stdin(pipeline: Pipeline, options: RunOptions) -> str:
-    """One line of parameters, then the pipeline. Other users could read them on a command line."""
-    return f"{_dumps(dict(options.get('parameters') or {}))}\n{serialize(pipeline)}"
-
-
-def _run_args(options: RunOptions) -> list[str]:
-    check_options("a run", options, RunOptions)
-    args = ["run", "-", "--stdin-parameters", "--output", "json"]
-    flags = {
-        "--on": options.get("on"),
-        "--params": options.get("parameters_file"),
-        "--config": options.get("config"),
-        "--run-id": options.get("run_id"),
-        "--tag": options.get("tag"),
-        "--use-cached": options.get("use_cached"),
-        "--jobs": options.get("jobs"),
-        "--stdin-filename": locations.main_script(),
-    }
-    for flag, value in flags.items():
-        if value:
-            args += [flag, str(value)]
-    if options.get("isolated"):
-        args.append("--isolated")
-    if options.get("trace"):
-        args.append("--trace")
-    if options.get("local"):
-        args.append("--local")
-    return args
+def _is_from_function(log: Mapping[str, Any]) -> bool:
+    """Whether the run is of a `@pipeline`, whose document always has a `result`."""
+    return "result" in log

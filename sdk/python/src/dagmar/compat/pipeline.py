@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
-import sys
 import warnings
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from dagmar.authoring import locations
 from dagmar.authoring.locations import LOCATION_KEY
+from dagmar.client.launch import stop_if_imported
 from dagmar.compat import edges
-from dagmar.compat.steps import Step, as_step
+from dagmar.compat.steps import Step, as_step, check_options
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
@@ -21,7 +20,8 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from dagmar.client.runs import Run, RunOptions
+    from dagmar.client.runs import Run
+    from dagmar.client.submission import Program, RunOptions
     from dagmar.compat.steps import Body, Duration, Function, Names, Target
 
 
@@ -117,30 +117,29 @@ class Pipeline(locations.Located):
 
     def to_yaml(self) -> str:
         """Returns the equivalent pipeline file."""
-        from dagmar.authoring import yaml
-        from dagmar.client import runs
+        from dagmar.client import submission
 
-        return yaml.dump(json.loads(runs.serialize(self)))
+        return submission.to_yaml(self.document())
 
     def compile(self, path: str | PathLike[str]) -> None:
         """Validates the pipeline and writes the compiled graph to a file for `dagmar run`."""
-        from dagmar.client import binary, runs
+        from dagmar.client import submission
 
-        binary.query(["compile", "-", "--output", str(path)], runs.serialize(self))
+        submission.compile(self.document(), path)
 
     def run(self, **options: Unpack[RunOptions]) -> Run:
         """Runs the pipeline and shows its progress. Raises `RunFailed` unless it succeeds."""
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.run(self, options)
+        return submission.run(self._program(options), options)
 
     def submit(self, **options: Unpack[RunOptions]) -> Run:
         """Starts a run in the background and returns immediately."""
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.submit(self, options)
+        return submission.submit(self._program(options), options)
 
     @overload
     def stream(self, **options: Unpack[RunOptions]) -> AsyncIterator[dict[str, Any]]: ...
@@ -158,10 +157,10 @@ class Pipeline(locations.Located):
         With `with_source=True` it yields `(step, event)` pairs, where `step` is a path such as
         `each[0].answer`.
         """
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.stream(self, options, with_source)
+        return submission.stream(self._program(options), options, with_source)
 
     def execute(
         self,
@@ -175,7 +174,7 @@ class Pipeline(locations.Located):
 
         If `RUNNABLE_RETRY_RUN_ID` is set, it retries that run instead.
         """
-        _stop_if_imported_by_step()
+        stop_if_imported()
         from dagmar.client import binary, runs
 
         if retried := os.environ.get(binary.RETRY_VARIABLE):
@@ -198,15 +197,12 @@ class Pipeline(locations.Located):
             **_run_options(configuration_file, run_id, tag, parameters_file, options)
         )
 
+    def _program(self, options: RunOptions) -> Program:
+        from dagmar.client import submission
 
-def _stop_if_imported_by_step() -> None:
-    """Keeps a step that imports the program from starting another run.
-
-    This must precede the import of `runs`, whose dependencies would slow down every fork.
-    """
-    runner = sys.modules.get("dagmar.runtime.runner")
-    if runner is not None and runner.IMPORTING:
-        raise runner.StopImport(sys.modules[runner.IMPORTING[-1]])
+        check_options("a run", options, submission.RunOptions)
+        parameters = options.get("parameters") or {}
+        return submission.Program(self.document(), parameters, locations.main_script())
 
 
 def _run_options(

@@ -48,6 +48,9 @@ IMPORTING: list[str] = []
 #: Imports the module of a step. The fork server replaces it with a faster equivalent.
 import_module: Callable[[str], ModuleType] = importlib.import_module
 
+#: The functions that an inline run has provided, by their targets.
+_PROVIDED: dict[str, Any] = {}
+
 #: Whether user code may have run.
 has_started = False
 
@@ -179,6 +182,21 @@ _MODES = {
 }
 
 
+def run_inline(function: Any, mode: str, target: str, arguments: list[str]) -> BaseException | None:
+    """Runs a step in the program that started its run, and returns what the step has raised.
+
+    `function` is what `target` stands for there, or None if it is to be imported.
+    """
+    _PROVIDED[target] = function
+    try:
+        _MODES[mode](target, arguments)
+    except BaseException as error:
+        return error.with_traceback(_user_frames(error.__traceback__))
+    finally:
+        _PROVIDED.pop(target, None)
+    return None
+
+
 def _parse_returns(declarations: list[str]) -> list[tuple[str, str]]:
     return [declaration.rpartition("=")[::2] for declaration in declarations]
 
@@ -232,6 +250,8 @@ def _user_frames(trace: TracebackType | None) -> TracebackType | None:
 
 def _resolve(target: str) -> Any:
     """The function that `module.function`, `module:Class.method` or `lambda x: ...` denotes."""
+    if (provided := _PROVIDED.get(target)) is not None:
+        return provided
     if _is_lambda(target):
         return eval(target, {})
     module, colon, path = target.partition(":")

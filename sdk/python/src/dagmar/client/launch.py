@@ -1,0 +1,196 @@
+"""The methods of a `@pipeline` that need the `dagmar` binary.
+
+A step that imports a program without a `__main__` guard gets as far as `stop_if_imported`, so this
+module imports the rest of the client only after that.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+from dagmar.authoring import locations
+from dagmar.errors import PipelineError
+
+if TYPE_CHECKING:
+    from dagmar.authoring.definition import Definition
+    from dagmar.authoring.pipelines import PipelineFunction
+    from dagmar.client.runs import Run
+    from dagmar.client.submission import Program, RunOptions
+
+#: The keyword for options whose names are also parameters of the pipeline.
+_OPTIONS_KEYWORD = "options"
+
+
+def run(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
+    stop_if_imported()
+    from dagmar.client import submission
+
+    call = _Call(pipeline, "run", args, kwargs, own_options=("inline",))
+    # Like the plain functions, tasks show what they print.
+    call.options.setdefault("logs", True)
+    return submission.run(call.program(), call.options, redefine=call.redefined)
+
+
+def submit(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
+    stop_if_imported()
+    from dagmar.client import submission
+
+    call = _Call(pipeline, "submit", args, kwargs)
+    return submission.submit(call.program(), call.options, redefine=call.redefined)
+
+
+def stream(
+    pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> AsyncIterator[Any]:
+    stop_if_imported()
+    from dagmar.client import submission
+
+    call = _Call(pipeline, "stream", args, kwargs, own_options=("with_source",))
+    return submission.stream(call.program(), call.options, call.flags["with_source"])
+
+
+def to_yaml(
+    pipeline: PipelineFunction, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+) -> str:
+    from dagmar.client import submission
+
+    return submission.to_yaml(_document(pipeline, "to_yaml", args, kwargs or {}))
+
+
+def compile(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Validates the pipeline. With a path, it also writes the compiled graph there."""
+    from dagmar.client import submission
+
+    def write(path: str | os.PathLike[str] | None = None) -> None:
+        submission.compile(pipeline.define({}).document, path)
+
+    write(*args, **kwargs)
+
+
+def display(
+    pipeline: PipelineFunction, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+) -> dict[str, str]:
+    """The representations for Jupyter, by media type."""
+    from dagmar.client import displays, submission
+
+    return displays.bundle(
+        pipeline, "image/svg+xml", lambda: submission.draw(pipeline.define({}).document)
+    )
+
+
+def stop_if_imported() -> None:
+    """Keeps a program from starting a run while a step or the CLI imports it."""
+    runner = sys.modules.get("dagmar.runtime.runner")
+    if runner is not None and runner.IMPORTING:
+        raise runner.StopImport(sys.modules[runner.IMPORTING[-1]])
+
+
+class _Call:
+    """The arguments of a method such as `run`, divided into parameters and options."""
+
+    def __init__(
+        self,
+        pipeline: PipelineFunction,
+        method: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        own_options: Sequence[str] = (),
+    ) -> None:
+        from dagmar.client.submission import RunOptions
+
+        self._pipeline, self._method = pipeline, method
+        declared = pipeline.signature.parameters
+        keywords = {name: value for name, value in kwargs.items() if name in declared}
+        options = {name: value for name, value in kwargs.items() if name not in declared}
+        options.update(options.pop(_OPTIONS_KEYWORD, {}))
+        keywords.update(options.pop("parameters", {}))
+
+        known = [*RunOptions.__annotations__, *own_options]
+        for name in options:
+            if name == "inline" and name not in known:
+                raise _error(pipeline, method, "cannot execute steps inline; use `run()`")
+            if name not in known:
+                hint = _suggestion(name, [*declared, *known]) or _parameter_list(pipeline)
+                raise _error(pipeline, method, f"has no parameter or option `{name}`; {hint}")
+
+        self.arguments = _bind(pipeline, method, args, keywords)
+        self.flags = {name: bool(options.pop(name, False)) for name in own_options}
+        self.options = cast("RunOptions", options)
+        if not options.get("parameters_file"):
+            self._check_complete()
+
+    def program(self) -> Program:
+        return self._program_of(self._pipeline)
+
+    def redefined(self) -> Program:
+        """The program as it is now: a notebook may have run the pipeline's cell again."""
+        pipeline = self._pipeline
+        module = sys.modules.get(pipeline.__module__)
+        latest = getattr(module, getattr(pipeline, "__qualname__", ""), None)
+        return self._program_of(latest if isinstance(latest, type(pipeline)) else pipeline)
+
+    def _program_of(self, pipeline: PipelineFunction) -> Program:
+        from dagmar.client.submission import Program
+
+        is_inline = self.flags.get("inline", False)
+        definition: Definition = pipeline.define(self.arguments, inline=is_inline)
+        return Program(
+            definition.document,
+            definition.parameters,
+            definition.file,
+            definition.name,
+            definition.functions if is_inline else None,
+        )
+
+    def _check_complete(self) -> None:
+        missing = [
+            name
+            for name, declared in self._pipeline.signature.parameters.items()
+            if declared.default is declared.empty and name not in self.arguments
+        ]
+        if missing:
+            names = ", ".join(f"`{name}`" for name in missing)
+            problem = f"needs a value for {names}; pass it as `{missing[0]}=…`"
+            raise _error(self._pipeline, self._method, problem)
+
+
+def _document(
+    pipeline: PipelineFunction, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    if args or kwargs:
+        raise _error(pipeline, method, "takes no arguments; give the parameters to `dagmar run -p`")
+    return pipeline.define({}).document
+
+
+def _bind(
+    pipeline: PipelineFunction, method: str, args: Sequence[Any], keywords: Mapping[str, Any]
+) -> dict[str, Any]:
+    for name in keywords:
+        if name not in pipeline.signature.parameters:
+            hint = _suggestion(name, [*pipeline.signature.parameters]) or _parameter_list(pipeline)
+            raise _error(pipeline, method, f"has no parameter `{name}`; {hint}")
+    try:
+        return dict(pipeline.signature.bind_partial(*args, **keywords).arguments)
+    except TypeError as error:
+        raise _error(pipeline, method, f"got {error}; {_parameter_list(pipeline)}") from None
+
+
+def _suggestion(name: str, candidates: Sequence[str]) -> str:
+    from difflib import get_close_matches
+
+    by_lower_case = {candidate.lower(): candidate for candidate in candidates}
+    matches = get_close_matches(name.lower(), by_lower_case, 1)
+    return f"did you mean `{by_lower_case[matches[0]]}`?" if matches else ""
+
+
+def _parameter_list(pipeline: PipelineFunction) -> str:
+    names = ", ".join(pipeline.signature.parameters)
+    return f"the pipeline's parameters are {names}" if names else "the pipeline has no parameters"
+
+
+def _error(pipeline: PipelineFunction, method: str, problem: str) -> PipelineError:
+    file, line = locations.caller()
+    return PipelineError(f"{os.path.relpath(file)}:{line}: `{pipeline.name}.{method}()` {problem}")

@@ -1,0 +1,159 @@
+"""The steps of a JSON run log as a tree."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import Any
+
+from dagmar.runtime import calls
+
+#: The run log has the words of Magnus.
+STATUSES = {
+    "CREATED": "waiting",
+    "PROCESSING": "running",
+    "SUCCESS": "succeeded",
+    "FAIL": "failed",
+}
+
+#: The types of steps whose branches are numbered.
+_NUMBERED = ("map", "loop")
+
+_TERMINALS = ("success", "fail")
+
+
+class Node:
+    """The run itself, a step, or a branch of a step, such as one item of a map."""
+
+    def __init__(
+        self, record: Mapping[str, Any], definition: Mapping[str, Any], path: str = ""
+    ) -> None:
+        self.record = record
+        #: Its part of the pipeline, as `run_config.dag` has it.
+        self.definition = definition
+        self.path: str = record.get("path", path)
+        self.name: str = record.get("name", self.path.rpartition(".")[2])
+        #: The type of a step; "" for the run and for branches.
+        self.type: str = record.get("step_type", "")
+        self.status: str = status(record["status"])
+        self.attempts: list[dict[str, Any]] = record.get("attempts", [])
+
+    @cached_property
+    def children(self) -> list[Node]:
+        """The branches of a step, or the steps of anything else."""
+        if not self.type:
+            defined = self.definition.get("steps", {})
+            steps = self.record["steps"].values()
+            return [Node(step, defined.get(step["name"], {})) for step in steps]
+        branches = self.record["branches"].items()
+        keyed = [(name.rpartition(".")[2], branch) for name, branch in branches]
+        if self.is_numbered:
+            keyed.sort(key=lambda entry: int(entry[0]))
+        return [self._branch(key, branch) for key, branch in keyed]
+
+    @property
+    def is_numbered(self) -> bool:
+        return self.type in _NUMBERED
+
+    @cached_property
+    def parts(self) -> list[Node]:
+        """What users see inside: the items of a map or loop, or else the steps of all branches."""
+        if self.is_numbered:
+            return [branch._as_item(self.name) for branch in self.children]
+        branches = self.children if self.type else [self]
+        return [step for branch in branches for step in branch.children if step._is_visible()]
+
+    def walk(self) -> Iterator[Node]:
+        yield self
+        for child in self.children:
+            yield from child.walk()
+
+    def tasks(self) -> list[Node]:
+        return [node for node in self.walk() if node.type == "task" and node._is_visible()]
+
+    @property
+    def duration(self) -> timedelta | None:
+        """From the first start to the last end among the latest attempts."""
+        attempts = [node.attempts[-1] for node in self.walk() if node.attempts]
+        timed = [attempt for attempt in attempts if attempt["end_time"]]
+        if not timed or self.status == "running":
+            return None
+        start = min(attempt["start_time"] for attempt in timed)
+        return parse_time(max(attempt["end_time"] for attempt in timed)) - parse_time(start)
+
+    @property
+    def message(self) -> str:
+        """Why it has ended as it has, such as `exit 1`."""
+        return str((self.attempts[-1] if self.attempts else self.record).get("message", ""))
+
+    @property
+    def last_lines(self) -> str:
+        """The end of a failed step's output."""
+        return str(self.attempts[-1]["last_lines"]) if self.attempts else ""
+
+    def failures(self) -> list[Node]:
+        """The innermost steps because of which this has failed, the most direct cause first."""
+        failed = [child for child in self.children if child.status == "failed"]
+        failed.sort(key=lambda child: ("on_failure" in child.definition, child._end_index()))
+        found = [step for child in failed if child._is_cause() for step in child.failures()]
+        return found or ([self] if self.type and self.status == "failed" else [])
+
+    def last_step(self) -> Node | None:
+        """The part that was the last to succeed."""
+        succeeded = [part for part in self.parts if part.status == "succeeded"]
+        return max(succeeded, key=Node._end_index, default=None)
+
+    def inputs(self, at_start: Mapping[str, Any]) -> dict[str, Any]:
+        """The stored parameters of a task's latest attempt, including those that it only names."""
+        if not self.attempts:
+            return {}
+        attempt, declared = self.attempts[-1], self.definition.get("with", {})
+        inputs = dict(attempt["parameters"])
+        for name in attempt.get("parameters_as_at_start", ()):
+            source = declared.get(name, f"${name}")
+            is_parameter = isinstance(source, str) and re.fullmatch(r"\$\w+", source)
+            inputs[name] = at_start.get(source[1:]) if is_parameter else source
+        return inputs
+
+    def _branch(self, key: str, record: Mapping[str, Any]) -> Node:
+        sections = self.definition.get("branches", {})
+        # A section that a step has generated is listed by its hash, and the newest comes last.
+        newest: Mapping[str, Any] = next(reversed(sections.values()), {})
+        definition = self.definition.get("branch") or sections.get(key) or newest
+        path = f"{self.path}[{key}]" if self.is_numbered else f"{self.path}.{key}"
+        return Node(record, definition, path)
+
+    def _as_item(self, map_name: str) -> Node:
+        """An item of `fit.map` is its step `fit`."""
+        is_one_call = len(self.parts) == 1 and self.parts[0].name == map_name
+        return self.parts[0] if is_one_call else self
+
+    def _is_visible(self) -> bool:
+        return self.type not in _TERMINALS and not self.name.startswith("_")
+
+    def _is_cause(self) -> bool:
+        """A `fail` step only passes on the failure that has led to it, if there is one."""
+        return self.type != "fail"
+
+    def _end_index(self) -> int:
+        if self.type:
+            return self.record.get("ended_index") or 0
+        return max((child._end_index() for child in self.children), default=0)
+
+
+def status(word: str) -> str:
+    return STATUSES.get(word, word.lower())
+
+
+def parse_time(text: str) -> datetime:
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))
+
+
+def argument_name(parameter: str) -> str | None:
+    """The name by which a task's code knows a parameter; None for a hidden one."""
+    name = parameter.removeprefix(calls.CONSTRUCTOR_PREFIX)
+    if parameter == calls.POSITIONAL:
+        return "args"
+    return None if name.startswith("_") else name

@@ -1,0 +1,202 @@
+"""Hands a pipeline document to the `dagmar` binary, whichever API has built it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from dagmar.client import binary
+from dagmar.client.binary import Response, Target
+from dagmar.client.runs import ExportedWorkflow, Run
+from dagmar.errors import PipelineError
+
+#: Characters that JSON allows unescaped and YAML does not.
+_YAML_UNSAFE = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
+
+
+class RunOptions(TypedDict, total=False):
+    """Options for a run. They correspond to the flags of `dagmar run`."""
+
+    parameters: Mapping[str, Any]
+    "Parameter values. They keep their types and override all other sources."
+    parameters_file: str | os.PathLike[str]
+    "A file with parameter values."
+    config: str | os.PathLike[str]
+    "A [configuration file](configuration.md)."
+    run_id: str
+    "The ID of the run. By default one is generated."
+    tag: str
+    "A label for the run log."
+    use_cached: str
+    "An earlier run whose results are reused for unchanged steps."
+    jobs: int
+    "The number of CPUs that steps may use at once."
+    isolated: bool
+    "Run each step in a copy of the project, as on a cluster."
+    trace: bool
+    "Record which files each step reads and writes."
+    logs: bool
+    "Show the output of steps while `run` waits. A `@pipeline` does so by default."
+    on: str
+    "The address of a cluster, or a name from `dagmar context`."
+    local: bool
+    "Run in this directory, even if `DAGMAR_ADDR` is set or inside a step on a cluster."
+
+
+_VALUE_FLAGS = {
+    "parameters_file": "--params",
+    "config": "--config",
+    "run_id": "--run-id",
+    "tag": "--tag",
+    "use_cached": "--use-cached",
+    "jobs": "--jobs",
+}
+_SWITCHES = {"isolated": "--isolated", "trace": "--trace"}
+
+#: Options that need steps to be processes of their own.
+_NOT_INLINE = ("on", "isolated", "trace", "jobs")
+
+
+@dataclass(frozen=True)
+class Program:
+    """A pipeline with the parameters of one run."""
+
+    document: Mapping[str, Any]
+    parameters: Mapping[str, Any]
+    #: The file that defines the pipeline, if any.
+    file: str
+    #: The name by which the CLI can load the pipeline from that file, if any.
+    name: str = ""
+    #: For an inline run: what its steps call, by their `command`.
+    functions: Mapping[str, Callable[..., Any]] | None = None
+
+
+#: Builds a program again, from the definitions that the process has by then.
+Redefine = Callable[[], Program]
+
+
+def run(program: Program, options: RunOptions, redefine: Redefine | None = None) -> Run:
+    target, args = _target(program, options), _run_args(program, options)
+    first_line = _parameters_line(program)
+    if program.functions is not None:
+        # One CPU, so that no step counts the time for which it waits for the calling thread.
+        response = _execute_inline(target, [*args, "--jobs", "1"], program, first_line)
+    else:
+        stdin = first_line + _serialize(program.document)
+        response = target.follow(args, stdin, logs=options.get("logs", False))
+    return _run_of(target, response, program, redefine)._finish(response)
+
+
+def submit(program: Program, options: RunOptions, redefine: Redefine | None = None) -> Run:
+    if options.get("logs"):
+        raise PipelineError("`submit` does not wait for output; call `.wait(logs=True)` on its run")
+    target, args = _target(program, options), [*_run_args(program, options), "--detach", "--quiet"]
+    response = target.follow(args, _parameters_line(program) + _serialize(program.document))
+    return _run_of(target, response, program, redefine)
+
+
+def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIterator[Any]:
+    from dagmar.client import events
+
+    target = _target(program, options)
+    command = target.command([*_run_args(program, options), "--output", "json", "--logs"])
+    stdin = _parameters_line(program) + _serialize(program.document)
+
+    def finish(response: Response) -> None:
+        _run_of(target, response, program, None)._finish(response)
+
+    return events.stream(command, stdin, finish, with_source)
+
+
+def to_yaml(document: Mapping[str, Any]) -> str:
+    from dagmar.authoring import yaml
+
+    return yaml.dump(json.loads(_serialize(document)))
+
+
+def compile(document: Mapping[str, Any], path: str | os.PathLike[str] | None) -> None:
+    args = ["lint", "-"] if path is None else ["compile", "-", "--output", os.fspath(path)]
+    binary.query(args, _serialize(document))
+
+
+def draw(document: Mapping[str, Any]) -> str:
+    """The graph as SVG."""
+    return binary.query(["graph", "-", "--output", "svg"], _serialize(document))
+
+
+def _run_of(target: Target, response: Response, program: Program, redefine: Redefine | None) -> Run:
+    if "written" in response.body:
+        return ExportedWorkflow(response.body["written"])
+
+    def retry(args: Sequence[str]) -> Response:
+        assert redefine is not None
+        current = redefine()
+        if current.functions is not None:
+            return _execute_inline(target, [*args, "-"], current)
+        return target.follow([*args, "-"], _serialize(current.document))
+
+    # The CLI loads an importable pipeline from its file, which is newer than this process.
+    is_in_process = redefine is not None and (program.functions is not None or not program.name)
+    return Run._at(target, response.body["run_id"], retry if is_in_process else None)
+
+
+def _execute_inline(
+    target: Target, args: Sequence[str], program: Program, first_line: str = ""
+) -> Response:
+    from dagmar.client import inline
+
+    assert program.functions is not None
+    stdin = first_line + _serialize(inline.adapt(program.document))
+    return inline.execute(target, args, stdin, program.functions)
+
+
+def _target(program: Program, options: RunOptions) -> Target:
+    if program.functions is None:
+        return Target(options.get("on", ""), options.get("local", False))
+    for name in _NOT_INLINE:
+        if options.get(name):
+            raise PipelineError(
+                f"`inline=True` executes steps in this process, one at a time, so `{name}` cannot"
+                " apply; remove one of the two"
+            )
+    return Target(local=True)
+
+
+def _run_args(program: Program, options: RunOptions) -> list[str]:
+    args = ["run", "-", "--stdin-parameters"]
+    values = {flag: options.get(name) for name, flag in _VALUE_FLAGS.items()}
+    values.update({"--stdin-filename": program.file, "--stdin-pipeline": program.name})
+    args += [f"{flag}={value}" for flag, value in values.items() if value]
+    return args + [flag for name, flag in _SWITCHES.items() if options.get(name)]
+
+
+def _parameters_line(program: Program) -> str:
+    """Parameters precede the pipeline on stdin. Other users could read them on a command line."""
+    return _dumps(dict(program.parameters)) + "\n"
+
+
+def _serialize(document: Mapping[str, Any]) -> str:
+    """The pipeline as JSON that is also valid YAML."""
+    # One entry per line lets the compiler map an error back to its step.
+    return _dumps(document, indent=0)
+
+
+def _dumps(value: Any, indent: int | None = None) -> str:
+    try:
+        text = json.dumps(
+            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_to_string
+        )
+    except (TypeError, ValueError) as error:
+        raise PipelineError(str(error)) from None
+    return _YAML_UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def _to_string(value: Any) -> Any:
+    for method in ("isoformat", "__fspath__"):
+        if hasattr(value, method):
+            return getattr(value, method)()
+    raise TypeError(f"{value!r} is not valid in a pipeline; use a string, number, list or dict")
