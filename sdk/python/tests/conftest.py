@@ -51,6 +51,15 @@ def tasks(project: Project, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 @pytest.fixture
+def lib(project: Project, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Like `tasks`, for the decorated functions in `fixtures/authoring/lib.py`."""
+    project.copy_fixture("authoring/lib.py")
+    monkeypatch.syspath_prepend(project.root)
+    yield importlib.import_module("lib")
+    del sys.modules["lib"]
+
+
+@pytest.fixture
 def make_project(tmp_path: Path, binary: Path) -> Iterator[Callable[[str], Project]]:
     """Creates further projects next to `project`."""
     projects: list[Project] = []

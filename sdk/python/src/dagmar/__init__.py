@@ -26,6 +26,14 @@ from dagmar.runtime.step_api import (
 )
 
 if TYPE_CHECKING:
+    from dagmar.authoring.control import always, approval, catch, cond, loop, on_failure, when
+    from dagmar.authoring.control import format as format
+    from dagmar.authoring.dynamic import dynamic
+    from dagmar.authoring.maps import failures, grid
+    from dagmar.authoring.maps import zip as zip
+    from dagmar.authoring.pipelines import PipelineFunction, pipeline
+    from dagmar.authoring.scripts import notebook, shell
+    from dagmar.authoring.tasks import TaskFunction, task
     from dagmar.client.runs import Run, RunFailed
     from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
     from dagmar.compat.pipeline import Pipeline
@@ -50,13 +58,27 @@ if TYPE_CHECKING:
         json,
         metric,
         pickled,
-        task,
     )
     from dagmar.errors import Error, PipelineError
     from dagmar.files import Dir, File
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
+    "authoring.tasks": ["TaskFunction", "task"],
+    "authoring.pipelines": ["PipelineFunction", "pipeline"],
+    "authoring.dynamic": ["dynamic"],
+    "authoring.maps": ["failures", "grid", "zip"],
+    "authoring.control": [
+        "always",
+        "approval",
+        "catch",
+        "cond",
+        "format",
+        "loop",
+        "on_failure",
+        "when",
+    ],
+    "authoring.scripts": ["notebook", "shell"],
     "files": ["Dir", "File"],
     "errors": ["Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
@@ -83,10 +105,10 @@ _LAZY_EXPORTS = {
         "json",
         "metric",
         "pickled",
-        "task",
     ],
 }
 
+# Without `format` and `zip`, with which `from dagmar import *` would replace the built-ins.
 __all__ = [
     "Approval",
     "AsyncPipeline",
@@ -105,6 +127,7 @@ __all__ = [
     "Parallel",
     "Pipeline",
     "PipelineError",
+    "PipelineFunction",
     "PythonJob",
     "PythonTask",
     "Run",
@@ -116,8 +139,15 @@ __all__ = [
     "Stub",
     "Success",
     "Task",
+    "TaskFunction",
+    "always",
+    "approval",
+    "catch",
+    "cond",
     "directory",
+    "dynamic",
     "end_interactive_session",
+    "failures",
     "file",
     "get_experiment_tracker_context",
     "get_from_catalog",
@@ -128,15 +158,22 @@ __all__ = [
     "get_run_log",
     "get_secret",
     "get_tag",
+    "grid",
     "json",
+    "loop",
     "metric",
+    "notebook",
+    "on_failure",
     "pickled",
+    "pipeline",
     "put_in_catalog",
     "put_object",
     "set_parameter",
+    "shell",
     "start_interactive_session",
     "task",
     "track_this",
+    "when",
 ]
 
 
@@ -152,4 +189,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return __all__
+    return [*__all__, "format", "zip"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from functools import cache
 from types import ModuleType
 from typing import Any
@@ -29,6 +30,48 @@ def caller() -> tuple[str, int]:
     while frame.f_code.co_filename.startswith(_PACKAGE_PREFIX) and frame.f_back is not None:
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno
+
+
+def calling_line() -> str:
+    """`FILE:LINE` of the innermost frame of the user's code."""
+    frame = sys._getframe(1)
+    while not is_user_code(frame.f_code.co_filename) and frame.f_back is not None:
+        frame = frame.f_back
+    return line(frame.f_code.co_filename, frame.f_lineno)
+
+
+def definition_line(function: Any) -> str:
+    code = getattr(function, "__code__", None)
+    return line(code.co_filename, code.co_firstlineno) if code else calling_line()
+
+
+def line(file: str, number: int) -> str:
+    return f"{file if file.startswith('<') else relative(file)}:{number}"
+
+
+def is_sdk_code(file: str) -> bool:
+    return file.startswith(_PACKAGE_PREFIX)
+
+
+def is_user_code(file: str) -> bool:
+    return not (is_sdk_code(file) or file.startswith("<frozen ") or _is_installed(file))
+
+
+def find_by_name(definition: Any) -> Any:
+    """What the module of a function or class has under its name; None if it has nothing."""
+    found: Any = sys.modules.get(getattr(definition, "__module__", None) or "")
+    for part in getattr(definition, "__qualname__", "").split("."):
+        found = getattr(found, part, None)
+    return found
+
+
+def search_path() -> list[str]:
+    """The directories that steps must search for the modules of this program."""
+    return _source_dirs()
+
+
+def relative(file: str) -> str:
+    return _relative(file)
 
 
 class Located:
@@ -107,9 +150,9 @@ def _would_shadow(directory: str, installed: list[str]) -> bool:
     return any(PathFinder.find_spec(name, installed) for name in names - {"", "__pycache__"})
 
 
-def with_search_path(keys: dict[str, Any]) -> dict[str, Any]:
+def with_search_path(keys: dict[str, Any], paths: Sequence[str] | None = None) -> dict[str, Any]:
     """Adds the variable that lets a pipeline or step import the modules of this program."""
-    paths = _source_dirs()
+    paths = _source_dirs() if paths is None else paths
     if isinstance(keys.get("working_dir"), str):
         start = os.path.realpath(keys["working_dir"])
         paths = [os.path.relpath(p, start) if p and p[0] != "/" else p for p in [".", *paths]]

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from dagmar.authoring import locations
+from dagmar.authoring.options import check_options
 from dagmar.client import binary
-from dagmar.compat.steps import check_options
 from dagmar.errors import Error, PipelineError
 from dagmar.runtime import data, objects
 from dagmar.runtime.values import references

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 
 from dagmar.authoring import locations
 from dagmar.authoring.locations import LOCATION_KEY
+from dagmar.authoring.options import plain
 from dagmar.compat import edges
 from dagmar.compat.steps import Step, as_step
 from dagmar.errors import PipelineError
@@ -98,7 +99,7 @@ class Pipeline(locations.Located):
         """Returns the equivalent pipeline file as plain Python values."""
         builder = _DocumentBuilder()
         # The compiler expects the location to be the first entry of a mapping.
-        keys = {LOCATION_KEY: self.line, **_plain({**self._metadata, **self._settings})}
+        keys = {LOCATION_KEY: self.line, **plain({**self._metadata, **self._settings})}
         document = {**locations.with_search_path(keys), **builder.steps(self)}
         if builder.sections:
             document["sections"] = builder.sections
@@ -113,7 +114,7 @@ class Pipeline(locations.Located):
                     f"the pipeline at {self.line} is nested in another one, where `{key}` has no"
                     f" effect; {advice}"
                 )
-        return dict(_plain({**self._metadata, **self._settings}))
+        return dict(plain({**self._metadata, **self._settings}))
 
     def to_yaml(self) -> str:
         """Returns the equivalent pipeline file."""
@@ -234,7 +235,7 @@ class _DocumentBuilder:
     def _step(self, step: Step, links: dict[str, Any]) -> dict[str, Any]:
         is_task = step.kind in ("python", "shell", "notebook")
         step_type = {} if is_task else {"type": step.kind}
-        keys = _plain(step._all_keys())
+        keys = plain(step._all_keys())
         if step.kind == "python" and "working_dir" in keys:
             keys = locations.with_search_path(keys)
         return {LOCATION_KEY: step.line, **step_type, **keys, **links, **self._bodies(step)}
@@ -277,16 +278,3 @@ def _without_unset(**keys: Any) -> dict[str, Any]:
         for key, value in keys.items()
         if value is not None and value is not False and value != ""
     }
-
-
-def _plain(value: Any) -> Any:
-    """Converts mappings, tuples, paths and durations to JSON types."""
-    if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
-    if hasattr(value, "__fspath__"):
-        return value.__fspath__()
-    if hasattr(value, "total_seconds"):
-        return f"{round(value.total_seconds() * 1000)}ms"
-    return value

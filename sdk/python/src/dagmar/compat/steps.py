@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, update_wrapper
-from typing import TYPE_CHECKING, Any, TypedDict, Union, overload
+from typing import TYPE_CHECKING, Any, TypedDict, Union
 
 from dagmar.authoring import locations
+from dagmar.authoring.options import check_options, option_names
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
     from os import PathLike
-    from typing import Generic, Literal, TypeVar
+    from typing import Literal
 
-    from typing_extensions import ParamSpec, Unpack
+    from typing_extensions import Unpack
 
     from dagmar.compat.pipeline import Pipeline
 
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
     Duration = Union[int, float, str, timedelta]
     Return = Union[str, Mapping[str, str]]
     Names = Union[str, Sequence[str]]
-
-    P = ParamSpec("P")
-    R = TypeVar("R")
 
 
 class StepOptions(TypedDict, total=False):
@@ -264,37 +261,7 @@ def as_list(steps: Any) -> Sequence[Any]:
     return steps if isinstance(steps, (list, tuple)) else [steps]
 
 
-#: Our names for the options of other tools, where similar spelling would mislead.
-_SYNONYMS = {
-    "retries": "retry",
-    "depends_on": "needs",
-    "execution_timeout": "timeout",
-    "artifacts": "catalog",
-    "trigger_rule": "when",
-    "inputs": "parameters",
-    "op_kwargs": "parameters",
-}
-
 _EDGE_OPTIONS = ("needs", "next", "on_failure", "terminate_with_success", "terminate_with_failure")
-
-
-@cache
-def option_names(options: type) -> list[str]:
-    return [
-        name for cls in reversed(options.__mro__) for name in vars(cls).get("__annotations__", {})
-    ]
-
-
-def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
-    """Raises `PipelineError` for an option that the `TypedDict` does not list."""
-    known = option_names(options)
-    for option in given:
-        if option not in known:
-            import difflib
-
-            matches = difflib.get_close_matches(_SYNONYMS.get(option, option), known, 1)
-            suggestion = f"; did you mean `{matches[0]}`?" if matches else ""
-            raise PipelineError(f"{owner} has no option `{option}`{suggestion}")
 
 
 def as_step(step: Any) -> Step:
@@ -311,7 +278,6 @@ class PythonTask(Step):
 
     kind = "python"
     options = PythonOptions
-    dagmar_function: str | Function | None = None
 
     def __init__(
         self,
@@ -327,48 +293,6 @@ class PythonTask(Step):
         super().__init__(name, **options)
         command = locations.import_path(function)
         self.keys = {"command_type": "python", "command": command, **self.keys}
-        #: A step that imports a decorated function finds this object, and unwraps it.
-        self.dagmar_function = function
-
-    def copy(self, name: str, **options: Unpack[PythonOptions]) -> PythonTask:
-        """Returns another step with the same function and options, but without the edges.
-
-        For example, `fit.copy("fit_test", parameters={"df": "$test"})`.
-        """
-        step = PythonTask(name, self.dagmar_function, **options)
-        step.keys = {**self._all_keys(), **step.keys}
-        return step
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Calls the function directly, in this process."""
-        return self.dagmar_function(*args, **kwargs)  # type: ignore[operator, misc]
-
-
-if TYPE_CHECKING:
-
-    class DecoratedTask(PythonTask, Generic[P, R]):
-        """A step that keeps the signature of its function."""
-
-        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-
-@overload
-def task(
-    function: Callable[P, R], /, *, name: str = "", **options: Unpack[PythonOptions]
-) -> DecoratedTask[P, R]: ...
-
-
-@overload
-def task(
-    *, name: str = "", **options: Unpack[PythonOptions]
-) -> Callable[[Callable[P, R]], DecoratedTask[P, R]]: ...
-
-
-def task(function: Any = None, /, *, name: str = "", **options: Unpack[PythonOptions]) -> Any:
-    """Turns a function into a step: `@task` or `@task(returns=["rows"])`. It stays callable."""
-    if function is None:
-        return lambda function: task(function, name=name, **options)
-    return update_wrapper(PythonTask(name, function, **options), function)
 
 
 class AsyncPythonTask(PythonTask):

@@ -18,6 +18,8 @@ from dagmar.runtime.parameters import INPUTS
 POSITIONAL = "_args"
 CONSTRUCTOR_PREFIX = "_init_"
 FUNCTION = "_function"
+#: In a notebook step: the variable for each output that has another name.
+OUTPUT_VARIABLES = "_outputs"
 
 
 def arguments() -> tuple[list[Any], dict[str, Any]]:

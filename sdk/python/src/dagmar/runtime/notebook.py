@@ -13,6 +13,7 @@ import sys
 from typing import Any, TextIO
 
 from dagmar.runtime import data
+from dagmar.runtime.calls import OUTPUT_VARIABLES
 from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.runner import StepError
 from dagmar.runtime.tracing import IS_TRACED
@@ -35,7 +36,7 @@ def execute(path: str, output_path: str, output_tag: str) -> tuple[dict[str, Any
     runner = _CellRunner(shell)
     plain, objects = {}, {}
     for name in data.names():
-        if name.isidentifier() and not keyword.iskeyword(name):
+        if name.isidentifier() and not keyword.iskeyword(name) and name != OUTPUT_VARIABLES:
             if data.kinds_in(name):
                 objects[name] = data.load(name, is_argument=True)
             else:
@@ -60,7 +61,10 @@ def execute(path: str, output_path: str, output_tag: str) -> tuple[dict[str, Any
     if not succeeded:
         # IPython has already printed the traceback.
         sys.exit(1)
-    return shell.user_ns, printed
+    renamed = INPUTS.get(OUTPUT_VARIABLES) if INPUTS.has(OUTPUT_VARIABLES) else {}
+    variables = shell.user_ns
+    outputs = {output: variables[name] for output, name in renamed.items() if name in variables}
+    return {**variables, **outputs}, printed
 
 
 class _Tee(io.TextIOBase):

@@ -19,6 +19,7 @@ import operator
 import os
 from _thread import _local
 from collections.abc import Callable, Iterator
+from functools import reduce
 from io import BytesIO
 from typing import Any, BinaryIO, Protocol
 
@@ -42,17 +43,34 @@ _INLINE_BYTES_MAX = 1 << 10
 _VIEW_CHARS_MAX = 80
 _INFINITY = float("inf")
 
-#: The operations of an expression, besides `parameter`.
+
+def _items(collection: Any) -> list[Any]:
+    """What a map iterates over."""
+    return list(collection.glob("**/*") if isinstance(collection, os.PathLike) else collection)  # type: ignore[attr-defined]
+
+
+def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
+    if len({len(column) for column in columns.values()}) > 1:
+        lengths = ", ".join(f"`{name}` has {len(column)}" for name, column in columns.items())
+        raise ValueError(f"`dg.zip` needs the same number of items in each argument, but {lengths}")
+    return [dict(zip(columns, row)) for row in zip(*columns.values())]
+
+
+#: The operations of an expression, besides `parameter` and `optional`.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
-    "format": lambda template, *items: template.format(*items),
+    "format": lambda template, args, kwargs: template.format(*args, **kwargs),
+    "items": _items,
+    "zip": _zip,
+    "add": lambda *terms: reduce(operator.add, terms),
+    "invert": lambda value: not value if isinstance(value, bool) else ~value,
     "glob": lambda directory, pattern: list(directory.glob(pattern)),
     **{
         name.rstrip("_"): getattr(operator, name)
         for group in (
-            ("getitem", "lt", "le", "eq", "ne", "ge", "gt", "and_", "or_", "not_"),
-            ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "neg"),
+            ("getitem", "lt", "le", "eq", "ne", "ge", "gt", "and_", "or_", "truth"),
+            ("abs", "sub", "mul", "truediv", "floordiv", "mod", "pow", "neg"),
         )
         for name in group
     },
@@ -118,11 +136,15 @@ class Encoder:
         return {**encoded, "links": [link._encode(self) for link in links]} if links else encoded
 
 
+class MissingParameterError(KeyError):
+    """The step that would have set a parameter was skipped."""
+
+
 class Source(Protocol):
     """Where the decoder finds what a stored value refers to."""
 
     def parameter(self, name: str) -> Any:
-        """The decoded value of a parameter."""
+        """The decoded value of a parameter. May raise `MissingParameterError`."""
 
     def path(self, reference: dict[str, Any]) -> str | os.PathLike[str]:
         """The location of a file or directory."""
@@ -137,6 +159,11 @@ def decode(stored: Any, source: Source) -> Any:
         return [decode(item, source) for item in stored]
     if type(stored) is not dict:
         return stored
+    if stored.get(EXPRESSION_KEY) == "optional":
+        try:
+            return decode(stored["of"][0], source)
+        except MissingParameterError:
+            return None
     if EXPRESSION_KEY in stored:
         operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
         return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)

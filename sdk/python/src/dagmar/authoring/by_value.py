@@ -1,0 +1,5 @@
+"""Functions that a step cannot import."""
+
+
+def wrap(function: object) -> object:
+    return function

@@ -1,0 +1,213 @@
+"""Control flow that depends on the values of a run: conditions, loops and failure handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, TypeVar, cast
+
+from dagmar.authoring import hints
+from dagmar.authoring.context import BUILDER, required_builder
+from dagmar.authoring.graph import Builder, Scope, Step, constant_options
+from dagmar.authoring.references import (
+    Completion,
+    Reference,
+    Variable,
+    computed,
+    hint_of,
+    node_of,
+)
+from dagmar.errors import PipelineError
+
+T = TypeVar("T")
+
+
+@contextmanager
+def when(condition: object) -> Iterator[None]:
+    """`with dg.when(score > 0.9):` runs the steps in the block only if the condition is true.
+
+    Otherwise they are skipped, and so are the steps that use their results.
+    """
+    if BUILDER.get() is None and condition:
+        yield
+        return
+    builder = required_builder("dg.when")
+    scope = builder.scope
+    is_reference = isinstance(condition, Reference)
+    scope.conditions.append(_boolean(builder, condition) if is_reference else bool(condition))
+    try:
+        yield
+    finally:
+        scope.conditions.pop()
+
+
+def cond(
+    condition: object, then: Callable[[], T] | T, otherwise: Callable[[], T] | T | None = None
+) -> T:
+    """The result of `then` if the condition is true, and else that of `otherwise`.
+
+    Each is a value, or a function without arguments. Only the steps of one function run.
+    """
+    builder = BUILDER.get()
+    if builder is None or not isinstance(condition, Reference):
+        return cast("T", _result(builder, then if condition else otherwise))
+    variable = _boolean(builder, condition)
+    step = builder.add_step("cond", {"type": "conditional"})
+    step.keys["parameter"] = step.use(variable)
+    scopes, result = _alternatives(builder, step, "cond", then, otherwise)
+    step.keys["branches"] = {"true": scopes[0].document(), "false": scopes[1].document()}
+    return cast("T", result(step))
+
+
+def catch(attempt: Callable[[], T], fallback: Callable[[], T] | T | None = None) -> T:
+    """The result of `attempt`, or that of `fallback` if one of its steps fails.
+
+    The failure then does not fail the run. `fallback` is a value, or a function without arguments.
+    """
+    if not _is_function(attempt):
+        raise PipelineError("`dg.catch` takes a function: `dg.catch(lambda: fetch(url), fallback)`")
+    builder = BUILDER.get()
+    if builder is None:
+        try:
+            return attempt()
+        except Exception:
+            return cast("T", _result(None, fallback))
+    # A handler cannot have `needs`, so the first step also waits for what the handler uses.
+    first = builder.add_step("try", {})
+    scopes, result = _alternatives(builder, first, "catch", attempt, fallback)
+    handler = builder.add_bare_step("fallback", _group(scopes[1]))
+    first.keys.update(_group(scopes[0]), on_failure=handler.name)
+    join = builder.add_bare_step("catch", {"type": "stub"})
+    states = [f'steps["{step.name}"].state == "succeeded"' for step in (first, handler)]
+    join.conditions.append(" || ".join(states))
+    join.is_skippable = first.is_skippable
+    first.is_covered = handler.is_covered = True
+    return cast("T", result(join))
+
+
+def loop(
+    body: Callable[[T], T],
+    state: T,
+    *,
+    max_iterations: int,
+    until: Callable[[T], object] | None = None,
+) -> T:
+    """Repeats `state = body(state)`, and returns the last state.
+
+    It ends after `max_iterations`, or after an iteration for which `until(state)` is true.
+    """
+    if not _is_function(body) or not (until is None or _is_function(until)):
+        raise PipelineError(
+            "`dg.loop` takes functions of the state:"
+            " `dg.loop(improve, model, until=lambda model: model.loss < 0.1, max_iterations=10)`"
+        )
+    builder = BUILDER.get()
+    if builder is None:
+        for _ in range(max_iterations):
+            state = body(state)
+            if until is not None and until(state):
+                break
+        return state
+    keys = constant_options({"type": "loop", "max_iterations": max_iterations})
+    initial = builder.evaluate(state, "loop_start", output=builder.variable_name("loop"))
+    step = builder.add_step("loop", keys)
+    name = step.use(initial)
+    with builder.nested(step) as branch:
+        # The first state may be a placeholder such as None, so only a reference has a known type.
+        hint = hint_of(state) if isinstance(state, Reference) else Any
+        result = builder.trace(body, Reference(Variable(name, branch), hint))
+        if _is_nothing(result):
+            raise PipelineError("the body of `dg.loop` must return the next state")
+        # If a condition skips the new state, the old one stays.
+        new = Reference(builder.export(result, name, none_if_skipped=False), hint_of(result))
+        if until is not None:
+            is_done = computed("truth", builder.trace(until, new))
+            step.keys["break_on"] = builder.evaluate(is_done, "until").name
+    step.keys["branch"] = branch.document()
+    return cast("T", Reference(Variable(name, step.scope, step), hint_of(result)))
+
+
+def on_failure() -> AbstractContextManager[None]:
+    """`with dg.on_failure():` runs the steps in the block last, if the pipeline has failed."""
+    return _finalizer("on_failure", "failure()")
+
+
+def always() -> AbstractContextManager[None]:
+    """`with dg.always():` runs the steps in the block last, even after a failure or a cancel.
+
+    A step in the block is skipped if it uses the result of a step that did not succeed.
+    """
+    return _finalizer("always", "always()")
+
+
+@contextmanager
+def _finalizer(name: str, condition: str) -> Iterator[None]:
+    builder = required_builder(f"dg.{name}")
+    outer, step = builder.scope, builder.add_bare_step(name, {})
+    step.conditions.append(condition)
+    step.is_finalizer = True
+    with builder.nested(step) as scope:
+        scope.conditions += outer.conditions
+        yield
+    step.keys.update(_group(scope))
+
+
+def approval(message: str = "", *, name: str = "approval", after: object = None) -> bool:
+    """Waits for `dagmar approve`. Pass the result to `after` or `dg.when`. A rejection fails."""
+    builder = required_builder("dg.approval")
+    text = None
+    if isinstance(cast("object", message), Reference):
+        text = builder.evaluate(format("{}", message), f"{name}_message")
+    step = builder.add_step(name, {"type": "approval"}, after)
+    step.keys["message"] = f"${{{step.use(text)}}}" if text else message.replace("${", "$${")
+    return cast("bool", Reference(Completion([step], True), bool))
+
+
+def format(template: str, /, *args: object, **kwargs: object) -> str:
+    """Like `str.format`, for values that may be references: `dg.format("{:.2f}", score)`."""
+    if BUILDER.get() is None:
+        return template.format(*args, **kwargs)
+    return cast("str", computed("format", template, list(args), kwargs, hint=str))
+
+
+def _boolean(builder: Builder, condition: Any) -> Variable:
+    return builder.boolean(condition, "condition")
+
+
+def _is_function(value: object) -> bool:
+    return callable(value) and not isinstance(value, Reference)
+
+
+def _is_nothing(value: object) -> bool:
+    return value is None or isinstance(node_of(value), Completion)
+
+
+def _result(builder: Builder | None, branch: Any) -> Any:
+    if not _is_function(branch):
+        return branch
+    return branch() if builder is None else builder.trace(branch)
+
+
+def _group(scope: Scope) -> dict[str, Any]:
+    """The keys of a step that only contains other steps."""
+    return {"type": "parallel", "branches": {"do": scope.document()}}
+
+
+def _alternatives(
+    builder: Builder, owner: Step, name: str, *branches: Any
+) -> tuple[list[Scope], Callable[[Step], Reference]]:
+    """Builds branches of which one gives the result, and a reference to that after some step."""
+    scopes, results = [], []
+    for branch in branches:
+        with builder.nested(owner) as scope:
+            results.append(_result(builder, branch))
+        scopes.append(scope)
+    if all(map(_is_nothing, results)):
+        return scopes, lambda step: Reference(Completion([step]), hints.NONE)
+    name = builder.variable_name(name)
+    for scope, result in zip(scopes, results):
+        with builder.entered(scope):
+            builder.export(result, name)
+    first, second = map(hint_of, results)
+    hint = first if first == second else Any
+    return scopes, lambda step: Reference(Variable(name, step.scope, step), hint)

@@ -1,0 +1,355 @@
+"""`.map`: one call for each item, as a map step."""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from dagmar.authoring import hints, steps
+from dagmar.authoring.context import BUILDER
+from dagmar.authoring.graph import Builder, Inputs, Step, constant_options, has_references
+from dagmar.authoring.options import MapOptions, option_names, suggestion
+from dagmar.authoring.pipelines import PipelineFunction
+from dagmar.authoring.references import (
+    Completion,
+    Expression,
+    Reference,
+    Variable,
+    computed,
+    hint_of,
+    label,
+    node_of,
+)
+from dagmar.authoring.signatures import signature_of
+from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
+from dagmar.errors import PipelineError
+from dagmar.files import Dir
+from dagmar.runtime.values import OPERATIONS
+
+_ALL_FILES = "**"
+
+
+@dataclass(frozen=True, eq=False)
+class Combinations:
+    """The items of a map that set several arguments."""
+
+    columns: dict[str, Any]
+    is_grid: bool
+
+    def rows(self) -> list[dict[str, Any]]:
+        columns = {name: OPERATIONS["items"](column) for name, column in self.columns.items()}
+        if not self.is_grid:
+            return list(OPERATIONS["zip"](columns))
+        return [dict(builtins.zip(columns, row)) for row in itertools.product(*columns.values())]
+
+
+def grid(**arguments: Iterable[Any] | Dir) -> Combinations:
+    """Every combination of these arguments, for `.map`. The first one varies slowest."""
+    return _combinations("grid", arguments)
+
+
+def zip(**arguments: Iterable[Any] | Dir) -> Combinations:
+    """The first items of these arguments, then the second ones and so on, for `.map`."""
+    return _combinations("zip", arguments)
+
+
+def _combinations(form: str, arguments: dict[str, Any]) -> Combinations:
+    if not arguments:
+        raise PipelineError(f"`dg.{form}` needs arguments, as in `dg.{form}(rate=rates)`")
+    columns = {name: _collection(column) for name, column in arguments.items()}
+    return Combinations(columns, is_grid=form == "grid")
+
+
+class FailedItem(TypedDict):
+    index: int
+    #: Files are given by their names.
+    item: Any
+
+
+class _Results(list[Any]):
+    """The results of a map that ran as a loop and allowed failures."""
+
+    failures: list[FailedItem]
+
+
+def failures(results: Sequence[Any]) -> list[FailedItem]:
+    """The items that failed in a map with `allow_failures`, each with its `index` and `item`."""
+    if isinstance(results, _Results):
+        return results.failures
+    node: Any = node_of(results)
+    step = (
+        node.steps[0]
+        if isinstance(node, Completion) and node.steps
+        else getattr(node, "step", None)
+    )
+    if step is None or step.failures is None:
+        raise PipelineError("`dg.failures` takes the result of `.map(..., allow_failures=True)`")
+    reference: Any = Reference(step.failures, hints.list_of(FailedItem))
+    return reference  # type: ignore[no-any-return]
+
+
+@dataclass
+class _Call:
+    """The call that a map makes for each item."""
+
+    target: Any
+    name: str
+    fixed: dict[str, Any]
+    options: dict[str, Any]
+    #: The parameter that receives the item; None if the item sets arguments by name.
+    parameter: inspect.Parameter | None
+    is_positional: bool
+
+    def arguments(self, item: Any) -> Arguments:
+        if self.parameter is None:
+            return (), {**self.fixed, **item}
+        if self.is_positional:
+            return (item,), self.fixed
+        return (), {**self.fixed, self.parameter.name: item}
+
+
+def apply(target: Any, positional: Sequence[Any], keywords: dict[str, Any]) -> Any:
+    name = target.name if isinstance(target, Decorated) else type(target).__name__
+    if len(positional) != 1:
+        raise PipelineError(
+            f"`{name}.map` takes one list of items, and the same keywords for all of them:"
+            f" `{name}.map(items, other=value)`. To iterate over arguments by name, write"
+            f" `{name}.map(dg.zip(a=first, b=second))`, or `dg.grid` for all combinations"
+        )
+    items = positional[0] if isinstance(positional[0], Combinations) else _collection(positional[0])
+    call = _plan_call(target, name, items, keywords)
+    builder = BUILDER.get()
+    return _loop(call, items) if builder is None else _add_map(builder, call, items)
+
+
+def _collection(items: Any) -> Any:
+    """A reference, a directory or a list."""
+    is_known = isinstance(items, (Reference, Dir))
+    if not hints.is_iterable(hint_of(items)) or not (is_known or isinstance(items, Iterable)):
+        raise PipelineError(
+            f"a map needs a list or a directory, but `{label(items)}` is"
+            f" {hints.describe(hint_of(items))}; pass it as a keyword to give it to every item"
+        )
+    if is_known:
+        return items
+    # The order of a set can differ from one process to the next.
+    return sorted(items, key=repr) if isinstance(items, (set, frozenset)) else list(items)
+
+
+def _plan_call(target: Any, name: str, items: Any, keywords: dict[str, Any]) -> _Call:
+    known = option_names(MapOptions)
+    options = {key: value for key, value in keywords.items() if key in known and value is not None}
+    fixed = {key: value for key, value in keywords.items() if key not in known}
+    if isinstance(target, TaskFunction):
+        signature, (bound, bound_names) = steps.call_signature(target), target._bound
+    else:
+        function = target.function if isinstance(target, PipelineFunction) else target
+        signature, bound, bound_names = signature_of(function), (), {}
+    parameters = list(signature.parameters.values())
+    names = [it.name for it in parameters]
+    columns = items.columns if isinstance(items, Combinations) and "batch" not in options else {}
+    if not any(it.kind is it.VAR_KEYWORD for it in parameters):
+        for key in fixed.keys() - names:
+            advice = suggestion(key, [*names, *known])
+            raise PipelineError(f"`{name}.map` has no argument or option `{key}`{advice}")
+    for key in fixed.keys() & columns:
+        raise PipelineError(f"`{name}.map` got `{key}` both from its items and as a keyword")
+    remaining = [
+        it for i, it in enumerate(parameters) if i >= len(bound) or it.kind is it.VAR_POSITIONAL
+    ]
+    free = [it for it in remaining if it.name not in {*fixed, *bound_names, *columns}]
+    parameter = None
+    if not columns:
+        if not free or free[0].kind is free[0].VAR_KEYWORD:
+            raise PipelineError(f"`{name}` has no argument left for the items of the map")
+        parameter = free.pop(0)
+    for key in options.keys() & {it.name for it in free}:
+        raise PipelineError(
+            f"`{key}` is both an argument of `{name}` and an option of `.map`; to set the argument,"
+            f" write `dg.task(functools.partial({name}, {key}=...)).map(items)`, or rename it"
+        )
+    is_first = parameter is not None and parameter is remaining[0]
+    is_positional = is_first and remaining[0].kind is not inspect.Parameter.KEYWORD_ONLY
+    return _Call(target, name, fixed, options, parameter, is_positional)
+
+
+def _batches(items: list[Any], size: int | None) -> list[Any]:
+    return [items[start : start + size] for start in range(0, len(items), size)] if size else items
+
+
+def _loop(call: _Call, source: Any) -> list[Any]:
+    items = source.rows() if isinstance(source, Combinations) else OPERATIONS["items"](source)
+    allowed = call.options.get("allow_failures", 0)
+    results = _Results()
+    results.failures = []
+    for index, item in enumerate(_batches(items, call.options.get("batch"))):
+        args, kwargs = call.arguments(item)
+        try:
+            results.append(call.target(*args, **kwargs))
+        except Exception:
+            if allowed is not True and allowed != "all" and len(results.failures) >= allowed:
+                raise
+            results.failures.append({"index": index, "item": item})
+    return results if "allow_failures" in call.options else list(results)
+
+
+def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
+    options = constant_options(call.options)
+    batch = options.pop("batch", None)
+    sources = _Sources(builder, call)
+    item_hint = _item_hint(items)
+    if isinstance(items, Combinations) and items.is_grid:
+        columns = {name: sources.column(column) for name, column in items.columns.items()}
+    else:
+        source = _zipped(builder, items) if isinstance(items, Combinations) else items
+        if isinstance(source, list):
+            source, batch = _batches(source, batch), None
+        columns = {call.parameter.name if call.parameter else "item": sources.column(source)}
+    allowed = options.pop("allow_failures", False)
+    keys = {"type": "map", **options, **({"batch": batch} if batch else {}), **sources.keys()}
+    step = builder.add_step(call.name, keys)
+    with builder.nested(step) as branch:
+        item = _bind_items(builder, step, items, columns, item_hint, "batch" in call.options)
+        args, kwargs = call.arguments(item)
+        if type(call.target) is TaskFunction:
+            bound, bound_names = call.target._bound
+            arguments = (*bound, *args), {**bound_names, **kwargs}
+            result = steps.add_call(builder, call.target, arguments, is_item=True)
+        else:
+            result = call.target(*args, **kwargs)
+        output = _collected(builder, call.name, result)
+    step.keys["branch"] = branch.document()
+    if allowed is not False:
+        name = builder.variable_name(f"{step.name}_failures")
+        step.keys.update(allow_failures="all" if allowed is True else allowed, failures_as=name)
+        step.failures = Variable(name, step.scope, step, is_list=True)
+    if output is None:
+        return Reference(Completion([step]), hints.NONE)
+    return Reference(
+        Variable(output, step.scope, step, is_list=True), hints.list_of(hint_of(result))
+    )
+
+
+def _zipped(builder: Builder, items: Combinations) -> Any:
+    if not all(isinstance(column, list) for column in items.columns.values()):
+        columns = {name: computed("items", column) for name, column in items.columns.items()}
+        return computed("zip", columns)
+    try:
+        return items.rows()
+    except ValueError as error:
+        raise PipelineError(str(error)) from None
+
+
+def _item_hint(items: Any) -> Any:
+    """The type of an item; for combinations, that of each argument by its name."""
+    if isinstance(items, Combinations):
+        return {name: _item_hint(column) for name, column in items.columns.items()}
+    if not isinstance(items, list):
+        return hints.item(hint_of(items))
+    found = {hint_of(item) if isinstance(item, Reference) else type(item) for item in items}
+    return found.pop() if len(found) == 1 else Any
+
+
+def _bind_items(
+    builder: Builder,
+    step: Step,
+    items: Any,
+    columns: Mapping[str, Any],
+    hint: Any,
+    is_batched: bool,
+) -> Any:
+    """Writes the source of a map into its keys, and returns what stands for an item."""
+    sources = {
+        name: f"${step.use(column)}" if isinstance(column, Variable) else column
+        for name, column in columns.items()
+    }
+    is_grid = isinstance(items, Combinations) and items.is_grid
+    if is_grid and not is_batched:
+        variables = {name: builder.item(name) for name in sources}
+        step.keys["matrix"] = {variables[name].name: sources[name] for name in sources}
+        return {name: Reference(variable, hint[name]) for name, variable in variables.items()}
+    name, source = next(iter(sources.items()))
+    variable = builder.item("batch" if is_grid else name)
+    if is_grid:
+        step.keys.update(matrix=sources, iterate_as=variable.name)
+    elif isinstance(source, str):
+        step.keys.update(iterate_on=source.removeprefix("$"), iterate_as=variable.name)
+    else:
+        step.keys["matrix"] = {variable.name: source}
+    if is_batched:
+        return Reference(variable, hints.list_of(dict if isinstance(hint, dict) else hint))
+    if isinstance(hint, dict):
+        return {key: computed("getitem", Reference(variable), key, hint=hint[key]) for key in hint}
+    return Reference(variable, hint)
+
+
+def _collected(builder: Builder, name: str, result: Any) -> str | None:
+    """The variable that has the result of each item; None if the items have no result."""
+    node = node_of(result)
+    if isinstance(node, Completion):
+        return None
+    is_output = isinstance(node, Variable) and node.scope is builder.scope
+    if isinstance(node, Variable) and is_output and node.step and not node.step.is_skippable:
+        return node.name
+    return builder.export(result, builder.variable_name(name)).name
+
+
+class _Sources:
+    """Turns the collections of a map into lists and directories that the engine can iterate."""
+
+    def __init__(self, builder: Builder, call: _Call) -> None:
+        self._builder, self._call = builder, call
+        #: A map has one pattern for all of its directories.
+        self._pattern: str | None = None
+
+    def keys(self) -> dict[str, str]:
+        return {} if self._pattern in (None, _ALL_FILES) else {"glob": str(self._pattern)}
+
+    def column(self, items: Any) -> Variable | list[Any]:
+        builder, node = self._builder, node_of(items)
+        if isinstance(items, list) and not has_references(builder, items):
+            parameter = self._call.parameter
+            items = hints.with_data_paths(items, hints.list_of(parameter and parameter.annotation))
+            encoded = Inputs(builder, Step("", builder.scope)).encode_items(items, "items")
+            constant = builder.constant(encoded)
+            return Variable(constant, builder.root) if constant else encoded
+        if isinstance(node, Variable) and node.declaration and hints.class_of(items._hint) is list:
+            # Only now: as one value, a long list is much smaller and faster.
+            node.declaration["type"], node.is_list = "list", True
+        if isinstance(node, Variable) and node.is_list:
+            return node
+        directory, pattern = self._files(items)
+        if directory is not None and self._pattern in (None, pattern):
+            self._pattern = pattern
+            return directory
+        listed = builder.evaluate(
+            computed("items", items), f"{self._call.name}_items", like=self._environment()
+        )
+        assert listed.declaration is not None
+        listed.declaration["type"] = "list"
+        return listed
+
+    def _environment(self) -> dict[str, Any]:
+        return {key: value for key, value in self._call.target._options.items() if key != "after"}
+
+    def _files(self, items: Any) -> tuple[Variable | None, str]:
+        """The directory and the pattern, if the engine can list these items by itself."""
+        node, pattern = node_of(items), _ALL_FILES
+        if isinstance(node, Expression) and node.operation == "glob":
+            items, pattern = node.operands
+            node = node_of(items)
+        while isinstance(node, Expression) and node.operation == "truediv" and type(pattern) is str:
+            items, name = node.operands
+            if type(name) is not str or not name.replace("/", "").replace("-", "_").isidentifier():
+                return None, ""
+            node, pattern = node_of(items), f"{name.strip('/')}/{pattern}"
+        if isinstance(items, Dir):
+            encoded = Inputs(self._builder, Step("", self._builder.scope)).encode(items, "items")
+            constant = self._builder.constant(encoded)
+            node = Variable(constant, self._builder.root) if constant else None
+        is_directory = hints.class_of(hint_of(items)) is Dir and type(pattern) is str
+        return (node, pattern) if is_directory and isinstance(node, Variable) else (None, "")

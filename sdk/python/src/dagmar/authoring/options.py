@@ -1,0 +1,186 @@
+"""The options of tasks and pipelines, and their translation to the keys of a pipeline file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from dagmar.errors import PipelineError
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+    from os import PathLike
+    from typing import Literal, Union
+
+    Duration = Union[int, float, str, timedelta]
+
+
+class TaskDefaults(TypedDict, total=False):
+    """Options of a task. On a pipeline, they are the defaults of all its tasks."""
+
+    cache: bool | Mapping[str, Any]
+    retry: int | Mapping[str, Any]
+    timeout: Duration
+    cpus: float
+    "The number of CPUs to reserve."
+    memory: int | str
+    "The memory to reserve, such as `4GB`."
+    gpus: int
+    "The number of GPUs to reserve."
+    resources: Mapping[str, int | float | str]
+    reuse: bool
+    env: Mapping[str, Any]
+    secrets: Sequence[str]
+    container: str | bool
+    python: str | PathLike[str] | Mapping[str, Any] | bool
+    requires: Mapping[str, str]
+    priority: int
+    mutex: str
+    exclusive: bool
+    idempotent: bool
+    keep: Sequence[str]
+    trace: bool
+    varies: Sequence[str]
+    catalog: Mapping[str, Any]
+    working_dir: str | PathLike[str]
+    warm: bool
+
+
+class TaskOptions(TaskDefaults, total=False):
+    """Options of `@task`."""
+
+    name: str
+    "The name of the step. By default, that of the function."
+    description: str
+    "By default, the first line of the docstring."
+
+
+class CallOptions(TaskOptions, total=False):
+    """Options of one call: `fit.options(...)(data)`."""
+
+    after: object
+    "A reference or a list of references to wait for, without receiving their values."
+
+
+class PipelineOptions(TaskOptions, total=False):
+    """Options of `@pipeline`."""
+
+    schedule: str | Mapping[str, str]
+    time_limit: Duration
+    fail_fast: bool
+
+
+class NestedOptions(TaskDefaults, total=False):
+    """Options of one call of a pipeline inside another: `train.options(...)(data)`."""
+
+    after: object
+    "A reference or a list of references for which all of its steps wait."
+
+
+class MapOptions(TypedDict, total=False):
+    """Options of `.map`."""
+
+    allow_failures: bool | int | Literal["all"]
+    "The number of items that may fail, or `True` for any number."
+    max_parallel: int
+    batch: int
+    fail_fast: bool
+
+
+#: Our names for the options of other tools, where similar spelling would mislead.
+_SYNONYMS = {
+    "retries": ["retry"],
+    "max_retries": ["retry"],
+    "max_attempts": ["retry"],
+    "retry_delay_seconds": ["retry"],
+    "depends_on": ["needs", "after"],
+    "needs": ["after"],
+    "wait_for": ["after"],
+    "execution_timeout": ["timeout"],
+    "timeout_seconds": ["timeout"],
+    "artifacts": ["catalog"],
+    "trigger_rule": ["when"],
+    "inputs": ["parameters"],
+    "op_kwargs": ["parameters"],
+    "num_cpus": ["cpus"],
+    "num_gpus": ["gpus"],
+    "mem": ["memory"],
+    "image": ["container"],
+    "container_image": ["container"],
+    "environment": ["env"],
+    "env_vars": ["env"],
+    "packages": ["python"],
+    "pip": ["python"],
+    "requirements": ["python"],
+    "runtime_env": ["python"],
+    "cache_policy": ["cache"],
+    "cron": ["schedule"],
+    "task_id": ["name"],
+    "concurrency": ["max_parallel"],
+    "max_workers": ["max_parallel"],
+    "batch_size": ["batch"],
+    "chunksize": ["batch"],
+    "return_exceptions": ["allow_failures"],
+}
+
+_RESOURCES = ("cpus", "memory", "gpus")
+#: Options whose entries add to those of the defaults.
+_MERGED = ("env", "resources", "requires", "cache")
+
+
+@cache
+def option_names(options: type) -> list[str]:
+    return list(options.__annotations__)
+
+
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """The end of a message about an unknown name; "" if no known one is close."""
+    import difflib
+
+    known = list(known)
+    matches = [other for other in known if other.lower() == name.lower()]
+    matches += [other for other in _SYNONYMS.get(name, []) if other in known]
+    matches += difflib.get_close_matches(name, known, 1)
+    return f"; did you mean `{matches[0]}`?" if matches else ""
+
+
+def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
+    """Raises `PipelineError` for an option that the `TypedDict` does not list."""
+    known = option_names(options)
+    for option in given:
+        if option not in known:
+            raise PipelineError(f"{owner} has no option `{option}`{suggestion(option, known)}")
+
+
+def merge(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """`options` over `defaults`, with `cpus`, `memory` and `gpus` moved into `resources`."""
+    own = {name: value for name, value in options.items() if value is not None}
+    if resources := {name: own.pop(name) for name in _RESOURCES if name in own}:
+        own["resources"] = {**own.get("resources", {}), **resources}
+    merged = {**defaults, **own}
+    for name in _MERGED:
+        if isinstance(defaults.get(name), Mapping) and isinstance(own.get(name), Mapping):
+            merged[name] = {**defaults[name], **own[name]}
+    # As in a pipeline file, these two opt out of a default `cache`.
+    if "cache" not in own and (own.get("idempotent") is False or own.get("trace") is False):
+        merged.pop("cache", None)
+    return merged
+
+
+def plain(value: Any) -> Any:
+    """Converts mappings, tuples, paths and durations to JSON types."""
+    if isinstance(value, Mapping):
+        return {str(key): plain(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(item) for item in value]
+    if hasattr(value, "__fspath__"):
+        return value.__fspath__()
+    if hasattr(value, "total_seconds"):
+        return f"{round(value.total_seconds() * 1000)}ms"
+    return value
+
+
+def summary(function: object) -> str:
+    """The first line of a docstring."""
+    return (function.__doc__ or "").strip().partition("\n")[0]
