@@ -74,6 +74,15 @@ def make_project(tmp_path: Path, binary: Path) -> Iterator[Callable[[str], Proje
 
 
 @pytest.fixture
+def sweep(project: Project, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Like `tasks`, for the pipelines in `fixtures/sweep.py`."""
+    project.copy_fixture("sweep.py")
+    monkeypatch.syspath_prepend(project.root)
+    yield importlib.import_module("sweep")
+    del sys.modules["sweep"]
+
+
+@pytest.fixture
 def cluster(
     project: Project, make_project: Callable[[str], Project], monkeypatch: pytest.MonkeyPatch
 ) -> str:

@@ -77,7 +77,12 @@ def test_after_orders_steps_without_data(lib: Any, project: Project) -> None:
         lib.note.options(after=third)("fourth")
 
     steps = flow.define({}).document["steps"]
-    assert [step.get("needs") for step in steps.values()] == [None, ["note"], ["note_2"], ["note_3"]]
+    assert [step.get("needs") for step in steps.values()] == [
+        None,
+        ["note"],
+        ["note_2"],
+        ["note_3"],
+    ]
     assert flow.run().result is None
     assert project.read("notes").split() == ["first", "second", "third", "fourth"]
 

@@ -178,7 +178,7 @@ def test_time_limit_of_a_nested_pipeline_applies(nesting: str) -> None:
     inner = Pipeline([ShellTask("slow", "sleep 60")], time_limit="50ms")
     with pytest.raises(RunFailed) as caught:
         Pipeline([NESTINGS[nesting](inner)]).run()
-    assert caught.value.run.status == "FAIL"
+    assert caught.value.run.status == "failed"
 
 
 def test_time_limit_of_a_handler_is_rejected() -> None:

@@ -174,16 +174,16 @@ def true(name: str, **options: Any) -> Step:
 
 @pytest.mark.usefixtures("project")
 def test_first_listed_terminal_decides_the_status() -> None:
-    assert outcome(true("a"), Fail()) == "FAIL a"
-    assert outcome(true("b"), Success(), Fail()) == "SUCCESS b"
+    assert outcome(true("a"), Fail()) == "failed a"
+    assert outcome(true("b"), Success(), Fail()) == "succeeded b"
     n = true("n")
-    assert outcome(n, true("o", needs=[n]), true("p", needs=[n]), Fail()) == "FAIL n o p"
+    assert outcome(n, true("o", needs=[n]), true("p", needs=[n]), Fail()) == "failed n o p"
     conditional = Conditional("c", "x", {"1": [true("in"), Fail()]})
-    assert outcome(conditional, parameters={"x": 1}) == "FAIL c"
+    assert outcome(conditional, parameters={"x": 1}) == "failed c"
 
 
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize(("terminal", "status"), [(Fail, "FAIL"), (Success, "SUCCESS")])
+@pytest.mark.parametrize(("terminal", "status"), [(Fail, "failed"), (Success, "succeeded")])
 def test_terminal_of_a_handler_decides_the_status(
     terminal: Callable[[], Step], status: str
 ) -> None:

@@ -10,7 +10,7 @@ from harness import Project
 def test_program_without_a_main_guard_runs_once(project: Project) -> None:
     project.copy_fixture("unguarded")
     result = project.python("jobs/my-report.py")
-    assert result.stdout == "r SUCCESS {'day': '1.10', 'rows': [1, 2, 3], 'sum': 6}\n"
+    assert result.stdout == "r succeeded {'day': '1.10', 'rows': [1, 2, 3], 'sum': 6}\n"
     assert "report:1 SUCCEEDED" in result.stderr
     assert project.logs("report") == "1.10 6\n"
     assert project.run_log()["run_config"]["pipeline_file"] == "jobs/my-report.py"

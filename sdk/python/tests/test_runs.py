@@ -53,8 +53,8 @@ def test_decorated_function_stays_callable(tasks: Any) -> None:
 
 
 def test_run_exposes_objects_metrics_files_and_output(chat: Pipeline) -> None:
-    run = chat.submit(run_id="r", tag="late").watch()
-    assert repr(run) == "<Run 'r' SUCCESS>"
+    run = chat.submit(run_id="r", tag="late").wait()
+    assert repr(run) == "<Run 'r' succeeded>"
     assert run["seen"] == {100_000}
     assert run.metrics == {"length": 100_000}
     assert run.files["kept.txt"].read_text() == "kept\n"
@@ -77,7 +77,11 @@ def test_retry_refreshes_the_run(project: Project, tasks: Any) -> None:
     run = caught.value.run
     project.write("go")
     run.retry()
-    assert (run.status, run["name"], run.files["f"].read_text()) == ("SUCCESS", "Derived", "new\n")
+    assert (run.status, run["name"], run.files["f"].read_text()) == (
+        "succeeded",
+        "Derived",
+        "new\n",
+    )
 
 
 def test_results_are_downloaded_from_a_cluster(project: Project, tasks: Any, cluster: str) -> None:
@@ -216,7 +220,7 @@ class TestExecute:
         with pytest.raises(RunFailed):
             pipeline.execute(run_id="r")
         (project / ".go").mkdir()
-        assert repr(pipeline.execute(use_cached="r", run_id="new")) == "<Run 'new' SUCCESS>"
+        assert repr(pipeline.execute(use_cached="r", run_id="new")) == "<Run 'new' succeeded>"
         monkeypatch.setenv("RUNNABLE_RETRY_RUN_ID", "r")
-        assert repr(pipeline.execute()) == "<Run 'r' SUCCESS>"
+        assert repr(pipeline.execute()) == "<Run 'r' succeeded>"
         assert project.read("marks") == "a\n"

@@ -47,5 +47,5 @@ fn a_program_runs_its_pipeline_and_reads_the_results() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let result = RunningCommand::start(command).wait();
-    assert_eq!(result.out, "SUCCESS 49 49\n", "{result:?}");
+    assert_eq!(result.out, "succeeded 49 49\n", "{result:?}");
 }

@@ -59,7 +59,7 @@ def define(
         **constant_options({key: options[key] for key in _RUN_OPTIONS if options.get(key)}),
         **({"parameters": declarations} if declarations else {}),
         **builder.document(),
-        **({} if result is None else {"result": result}),
+        "result": result,
     }
     file = getattr(sys.modules.get(pipeline.__module__), "__file__", None) or ""
     is_importable = file and locations.find_by_name(pipeline) is pipeline

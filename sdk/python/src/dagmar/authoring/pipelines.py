@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, overload
@@ -103,13 +102,10 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
 
 
 def _launch() -> Any:
-    """The client. A step that imports the program stops here, before it could start a run."""
-    runner = sys.modules.get("dagmar.runtime.runner")
-    if runner is not None and runner.IMPORTING:
-        raise runner.StopImport(sys.modules[runner.IMPORTING[-1]])
-    from importlib import import_module
+    """The client, which only a program that runs its pipeline needs to import."""
+    from dagmar.client import launch
 
-    return import_module("dagmar.client.launch")
+    return launch
 
 
 @overload

@@ -61,7 +61,11 @@ class Expansion:
             return None
 
         result = tracebacks.build(builder, run_body, locations.definition_line(self.function))
-        return _Encoded(builder.document()), result
+        if self.functions is None:
+            return _Encoded(builder.document()), result
+        from dagmar.client import inline
+
+        return _Encoded(inline.adapt(builder.document())), result
 
 
 @dataclass(frozen=True)

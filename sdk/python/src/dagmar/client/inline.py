@@ -23,7 +23,6 @@ from typing import Any, TextIO
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
 from dagmar.runtime import calls, data, metrics, parameters, proxy, runner
-from dagmar.runtime.parameters import INPUTS
 
 #: The keys of a Python step that need a process of its own.
 _PROCESS_KEYS = (
@@ -74,6 +73,8 @@ def execute(
             start_new_session=True,
         )
         executor = _Executor(engine, functions)
+        # The instances of class tasks last for one run.
+        stack.callback(calls.unload)
         with engine:
             executor.serve(listener)
         if executor.interruption is not None:
@@ -90,8 +91,6 @@ class _Executor:
         self, engine: subprocess.Popen[bytes], functions: Mapping[str, Callable[..., Any]]
     ) -> None:
         self._engine, self._functions = engine, functions
-        #: The instances of class tasks, by class and stored constructor arguments.
-        self._instances: dict[tuple[type, str], Any] = {}
         self._streams = _Tee(sys.stdout), _Tee(sys.stderr)
         #: What the latest attempt of each failed step has raised.
         self.exceptions: dict[str, BaseException] = {}
@@ -141,15 +140,13 @@ class _Executor:
                 # The engine has stopped the proxy.
                 return 1
             request = json.loads(line)
-            stack.enter_context(redirect_stdout(self._streams[0]))  # type: ignore[type-var]
-            stack.enter_context(redirect_stderr(self._streams[1]))  # type: ignore[type-var]
+            stack.enter_context(redirect_stdout(self._streams[0]))
+            stack.enter_context(redirect_stderr(self._streams[1]))
             stack.enter_context(_step_process(request["environment"], request["directory"]))
             return self._run_step(*request["arguments"])
 
     def _run_step(self, mode: str, command: str, _aliases: str, *declarations: str) -> int:
         step, function = os.environ["DAGMAR_STEP"], self._functions.get(command)
-        if isinstance(function, type):
-            function = self._calling_instance(function)
         self.exceptions.pop(step, None)
         sys.argv = [command]
         error = runner.run_inline(function, mode, command, list(declarations))
@@ -168,34 +165,6 @@ class _Executor:
         log.copy("".join(traceback.format_exception(type(error), error, error.__traceback__)))
         log.original.write(f"dagmar: `{step}` raised {summary}")
         return 1
-
-    def _calling_instance(self, cls: type) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            key = cls, json.dumps(_constructor_inputs(), sort_keys=True)
-            if key not in self._instances:
-                self._instances[key] = calls.construct(cls)
-            return self._instances[key](*args, **kwargs)
-
-        return call
-
-
-def _constructor_inputs() -> dict[str, Any]:
-    """The stored arguments of the constructor, and the parameters that they refer to."""
-    inputs, found = INPUTS.all(), {}
-    pending: list[Any] = [
-        {"dagmar_expression": "parameter", "of": [name]}
-        for name in inputs
-        if name.startswith(calls.CONSTRUCTOR_PREFIX)
-    ]
-    while pending:
-        value = pending.pop()
-        if isinstance(value, dict) and value.get("dagmar_expression") == "parameter":
-            name = value["of"][0]
-            found[name] = inputs.get(name)
-            pending.append(found[name])
-        elif isinstance(value, (dict, list)):
-            pending += value.values() if isinstance(value, dict) else value
-    return found
 
 
 def _exit_code(exit: SystemExit) -> int:

@@ -12,19 +12,21 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from dagmar.authoring import locations
+from dagmar.authoring.options import suggestion
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
-    from dagmar.authoring.definition import Definition
     from dagmar.authoring.pipelines import PipelineFunction
     from dagmar.client.runs import Run
     from dagmar.client.submission import Program, RunOptions
+
+    _Pipeline = PipelineFunction[..., Any]
 
 #: The keyword for options whose names are also parameters of the pipeline.
 _OPTIONS_KEYWORD = "options"
 
 
-def run(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
+def run(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
     stop_if_imported()
     from dagmar.client import submission
 
@@ -34,7 +36,7 @@ def run(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, An
     return submission.run(call.program(), call.options, redefine=call.redefined)
 
 
-def submit(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
+def submit(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
     stop_if_imported()
     from dagmar.client import submission
 
@@ -43,7 +45,7 @@ def submit(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str,
 
 
 def stream(
-    pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]
+    pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> AsyncIterator[Any]:
     stop_if_imported()
     from dagmar.client import submission
@@ -52,16 +54,18 @@ def stream(
     return submission.stream(call.program(), call.options, call.flags["with_source"])
 
 
-def to_yaml(
-    pipeline: PipelineFunction, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-) -> str:
+def to_yaml(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    stop_if_imported()
     from dagmar.client import submission
 
-    return submission.to_yaml(_document(pipeline, "to_yaml", args, kwargs or {}))
+    if args or kwargs:
+        raise _error(pipeline, "to_yaml", "takes no arguments; pass them to `dagmar run` with `-p`")
+    return submission.to_yaml(pipeline.define({}).document)
 
 
-def compile(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def compile(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Validates the pipeline. With a path, it also writes the compiled graph there."""
+    stop_if_imported()
     from dagmar.client import submission
 
     def write(path: str | os.PathLike[str] | None = None) -> None:
@@ -70,9 +74,7 @@ def compile(pipeline: PipelineFunction, args: Sequence[Any], kwargs: Mapping[str
     write(*args, **kwargs)
 
 
-def display(
-    pipeline: PipelineFunction, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-) -> dict[str, str]:
+def display(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, str]:
     """The representations for Jupyter, by media type."""
     from dagmar.client import displays, submission
 
@@ -93,7 +95,7 @@ class _Call:
 
     def __init__(
         self,
-        pipeline: PipelineFunction,
+        pipeline: _Pipeline,
         method: str,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
@@ -113,8 +115,8 @@ class _Call:
             if name == "inline" and name not in known:
                 raise _error(pipeline, method, "cannot execute steps inline; use `run()`")
             if name not in known:
-                hint = _suggestion(name, [*declared, *known]) or _parameter_list(pipeline)
-                raise _error(pipeline, method, f"has no parameter or option `{name}`; {hint}")
+                hint = _hint(pipeline, name, known)
+                raise _error(pipeline, method, f"has no parameter or option `{name}`{hint}")
 
         self.arguments = _bind(pipeline, method, args, keywords)
         self.flags = {name: bool(options.pop(name, False)) for name in own_options}
@@ -128,15 +130,15 @@ class _Call:
     def redefined(self) -> Program:
         """The program as it is now: a notebook may have run the pipeline's cell again."""
         pipeline = self._pipeline
-        module = sys.modules.get(pipeline.__module__)
-        latest = getattr(module, getattr(pipeline, "__qualname__", ""), None)
-        return self._program_of(latest if isinstance(latest, type(pipeline)) else pipeline)
+        latest = locations.find_by_name(pipeline)
+        is_redefined = isinstance(latest, type(pipeline)) and latest.function != pipeline.function
+        return self._program_of(latest if is_redefined else pipeline)
 
-    def _program_of(self, pipeline: PipelineFunction) -> Program:
+    def _program_of(self, pipeline: _Pipeline) -> Program:
         from dagmar.client.submission import Program
 
         is_inline = self.flags.get("inline", False)
-        definition: Definition = pipeline.define(self.arguments, inline=is_inline)
+        definition = pipeline.define(self.arguments, inline=is_inline)
         return Program(
             definition.document,
             definition.parameters,
@@ -157,40 +159,24 @@ class _Call:
             raise _error(self._pipeline, self._method, problem)
 
 
-def _document(
-    pipeline: PipelineFunction, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> dict[str, Any]:
-    if args or kwargs:
-        raise _error(pipeline, method, "takes no arguments; give the parameters to `dagmar run -p`")
-    return pipeline.define({}).document
-
-
 def _bind(
-    pipeline: PipelineFunction, method: str, args: Sequence[Any], keywords: Mapping[str, Any]
+    pipeline: _Pipeline, method: str, args: Sequence[Any], keywords: Mapping[str, Any]
 ) -> dict[str, Any]:
     for name in keywords:
         if name not in pipeline.signature.parameters:
-            hint = _suggestion(name, [*pipeline.signature.parameters]) or _parameter_list(pipeline)
-            raise _error(pipeline, method, f"has no parameter `{name}`; {hint}")
+            raise _error(pipeline, method, f"has no parameter `{name}`{_hint(pipeline, name)}")
     try:
         return dict(pipeline.signature.bind_partial(*args, **keywords).arguments)
     except TypeError as error:
-        raise _error(pipeline, method, f"got {error}; {_parameter_list(pipeline)}") from None
+        raise _error(pipeline, method, f"got {error}{_hint(pipeline)}") from None
 
 
-def _suggestion(name: str, candidates: Sequence[str]) -> str:
-    from difflib import get_close_matches
-
-    by_lower_case = {candidate.lower(): candidate for candidate in candidates}
-    matches = get_close_matches(name.lower(), by_lower_case, 1)
-    return f"did you mean `{by_lower_case[matches[0]]}`?" if matches else ""
-
-
-def _parameter_list(pipeline: PipelineFunction) -> str:
-    names = ", ".join(pipeline.signature.parameters)
-    return f"the pipeline's parameters are {names}" if names else "the pipeline has no parameters"
+def _hint(pipeline: _Pipeline, name: str = "", options: Sequence[str] = ()) -> str:
+    """The end of a message about a wrong argument."""
+    names = list(pipeline.signature.parameters)
+    listed = f"; the pipeline's parameters are: {', '.join(names) or 'none'}"
+    return suggestion(name, [*names, *options]) or listed
 
 
-def _error(pipeline: PipelineFunction, method: str, problem: str) -> PipelineError:
-    file, line = locations.caller()
-    return PipelineError(f"{os.path.relpath(file)}:{line}: `{pipeline.name}.{method}()` {problem}")
+def _error(pipeline: _Pipeline, method: str, problem: str) -> PipelineError:
+    return PipelineError(f"{locations.calling_line()}: `{pipeline.name}.{method}()` {problem}")

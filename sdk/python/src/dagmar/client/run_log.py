@@ -23,6 +23,12 @@ _NUMBERED = ("map", "loop")
 
 _TERMINALS = ("success", "fail")
 
+#: The command of the steps that a `@pipeline` adds to compute expressions for the engine.
+_EVALUATE = f"{calls.__name__}:{calls.evaluate.__name__}"
+
+#: The argument that a `@dynamic` function gets besides its own.
+_SECTION_ARGUMENT = "dagmar_section"
+
 
 class Node:
     """The run itself, a step, or a branch of a step, such as one item of a map."""
@@ -39,6 +45,9 @@ class Node:
         self.type: str = record.get("step_type", "")
         self.status: str = status(record["status"])
         self.attempts: list[dict[str, Any]] = record.get("attempts", [])
+        self.returns: list[str] = [declared["name"] for declared in definition.get("returns", ())]
+        #: The step that runs the section which this one has generated.
+        self.section: Node | None = None
 
     @cached_property
     def children(self) -> list[Node]:
@@ -46,7 +55,11 @@ class Node:
         if not self.type:
             defined = self.definition.get("steps", {})
             steps = self.record["steps"].values()
-            return [Node(step, defined.get(step["name"], {})) for step in steps]
+            nodes = [Node(step, defined.get(step["name"], {})) for step in steps]
+            sections = {node.definition.get("from"): node for node in nodes}
+            for node in nodes:
+                node.section = next((sections[it] for it in node.returns if it in sections), None)
+            return nodes
         branches = self.record["branches"].items()
         keyed = [(name.rpartition(".")[2], branch) for name, branch in branches]
         if self.is_numbered:
@@ -97,12 +110,15 @@ class Node:
         """The innermost steps because of which this has failed, the most direct cause first."""
         failed = [child for child in self.children if child.status == "failed"]
         failed.sort(key=lambda child: ("on_failure" in child.definition, child._end_index()))
-        found = [step for child in failed if child._is_cause() for step in child.failures()]
+        # A `fail` step only passes on the failure that has led to it.
+        found = [step for child in failed if child.type != "fail" for step in child.failures()]
         return found or ([self] if self.type and self.status == "failed" else [])
 
     def last_step(self) -> Node | None:
-        """The part that was the last to succeed."""
-        succeeded = [part for part in self.parts if part.status == "succeeded"]
+        """The step directly inside that was the last to succeed."""
+        branches = self.children if self.type else [self]
+        steps = (step for it in branches for step in it.children if step.type not in _TERMINALS)
+        succeeded = [step for step in steps if step.status == "succeeded"]
         return max(succeeded, key=Node._end_index, default=None)
 
     def inputs(self, at_start: Mapping[str, Any]) -> dict[str, Any]:
@@ -131,11 +147,7 @@ class Node:
         return self.parts[0] if is_one_call else self
 
     def _is_visible(self) -> bool:
-        return self.type not in _TERMINALS and not self.name.startswith("_")
-
-    def _is_cause(self) -> bool:
-        """A `fail` step only passes on the failure that has led to it, if there is one."""
-        return self.type != "fail"
+        return self.type not in _TERMINALS and self.definition.get("command") != _EVALUATE
 
     def _end_index(self) -> int:
         if self.type:
@@ -156,4 +168,4 @@ def argument_name(parameter: str) -> str | None:
     name = parameter.removeprefix(calls.CONSTRUCTOR_PREFIX)
     if parameter == calls.POSITIONAL:
         return "args"
-    return None if name.startswith("_") else name
+    return None if name.startswith("_") or name == _SECTION_ARGUMENT else name

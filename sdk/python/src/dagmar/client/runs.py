@@ -326,7 +326,7 @@ class RunList(Sequence[Run]):
 
 
 def runs(
-    pipeline: PipelineFunction | str | None = None,
+    pipeline: PipelineFunction[..., Any] | str | None = None,
     *,
     status: str | Sequence[str] = (),
     tag: str = "",

@@ -17,6 +17,8 @@ from dagmar.runtime import values
 if TYPE_CHECKING:
     from dagmar.client.runs import Run
 
+_POINT_FIELDS = ("step", "time", "value")
+
 
 @dataclass(frozen=True)
 class Attempt:
@@ -32,13 +34,11 @@ class Attempt:
 
     @classmethod
     def _of(cls, record: Mapping[str, Any]) -> Attempt:
-        start, end = (it and run_log.parse_time(it) for it in map(record.get, _TIME_FIELDS))
-        status, duration = run_log.status(record["status"]), end and end - start
+        times = record["start_time"], record["end_time"]
+        start, end = (run_log.parse_time(time) if time else None for time in times)
+        status, duration = run_log.status(record["status"]), end - start if start and end else None
         number, message = record["attempt_number"], record["message"]
         return cls(number, status, message, start, duration, record["worker"])
-
-
-_TIME_FIELDS = ("start_time", "end_time")
 
 
 class RunStep:
@@ -107,7 +107,7 @@ class RunStep:
         """A data frame with a row for each item: its arguments, status, metrics and result."""
         snapshot = self.run._snapshot()
         node = snapshot.node(self.path)
-        return steps_frame(self.run, snapshot, node.parts or [node] * (not node.is_numbered), node)
+        return steps_frame(self.run, snapshot, [node] if node.type == "task" else node.parts, node)
 
     def history(self, all_attempts: bool = False) -> Any:
         """A data frame with a row for each logged value, beside the arguments of its step."""
@@ -201,7 +201,10 @@ def stored_result(node: Node) -> Any:
         last = node.last_step()
         return last and stored_result(last)
     outputs = node.record["outputs"]
-    returned = [outputs.get(declared["name"]) for declared in node.definition.get("returns", ())]
+    if node.section is not None:
+        # The last output of a `@dynamic` call is its result, which its steps may overwrite.
+        return {**outputs, **node.section.record["outputs"]}.get(node.returns[-1])
+    returned = [outputs.get(name) for name in node.returns]
     if not returned:
         return outputs or None
     return returned[0] if len(returned) == 1 else values.expression("tuple", *returned)
@@ -265,7 +268,7 @@ def steps_frame(run: Run, snapshot: Snapshot, nodes: Sequence[Node], parent: Nod
 
 def history_frame(run: Run, path: str, all_attempts: bool) -> Any:
     pandas = tables.pandas()
-    flags = ["--series", *["--all-attempts"] * all_attempts]
+    flags = ["--series", "--all-attempts"] if all_attempts else ["--series"]
     attempts = run._target.query_json("metrics", f"{run.id}/{path}" if path else run.id, *flags)
     snapshot, rows = run._snapshot(), list[tables.Row]()
     for attempt in attempts:
@@ -280,9 +283,6 @@ def history_frame(run: Run, path: str, all_attempts: bool) -> Any:
         return pandas.DataFrame(columns=["path", "attempt", "metric", *_POINT_FIELDS])
     frame = tables.data_frame(rows)
     return frame.assign(time=pandas.to_datetime(frame["time"], utc=True, format="ISO8601"))
-
-
-_POINT_FIELDS = ("step", "time", "value")
 
 
 def seconds(duration: timedelta | None) -> float | None:

@@ -9,7 +9,7 @@ if __name__ == "__main__":
     sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _package]
     sys.path.insert(0, os.path.dirname(os.path.dirname(_package)))
 
-    if os.environ.get("DAGMAR_INLINE"):
+    if os.environ.get("_DAGMAR_INLINE"):
         from dagmar.runtime.proxy import main
     else:
         from dagmar.runtime.runner import main

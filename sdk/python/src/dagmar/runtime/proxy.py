@@ -13,8 +13,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-#: Names the private directory that has the socket.
-SOCKET_VARIABLE = "DAGMAR_INLINE"
+#: Names the private directory that has the socket. Other steps unset it with `env`, which
+#: cannot set names that start with `DAGMAR_`.
+SOCKET_VARIABLE = "_DAGMAR_INLINE"
 
 
 @contextmanager
