@@ -77,7 +77,12 @@ def test_after_orders_steps_without_data(lib: Any, project: Project) -> None:
         lib.note.options(after=third)("fourth")
 
     steps = flow.define({}).document["steps"]
-    assert [step.get("needs") for step in steps.values()] == [None, ["note"], ["note_2"], ["note_3"]]
+    assert [step.get("needs") for step in steps.values()] == [
+        None,
+        ["note"],
+        ["note_2"],
+        ["note_3"],
+    ]
     assert flow.run().result is None
     assert project.read("notes").split() == ["first", "second", "third", "fourth"]
 
@@ -139,11 +144,13 @@ def test_a_pipeline_maps_with_all_its_steps(lib: Any) -> None:
 
 def test_a_map_reports_its_failed_items(lib: Any) -> None:
     @dg.pipeline
-    def flow() -> Any:
+    def flow(b: list[int]) -> Any:
         results = lib.divide.map([2, 0, 3], a=6, allow_failures=True)
-        return results, lib.same(dg.failures(results))
+        grid = lib.divide.map(dg.grid(a=[1], b=b), allow_failures=1)
+        return results, lib.same(dg.failures(results)), dg.failures(grid)[0]["item"]
 
-    assert flow.run().result == flow() == ([(3, 0), (2, 0)], [{"index": 1, "item": 0}])
+    expected = [(3, 0), (2, 0)], [{"index": 1, "item": 0}], {"a": 1, "b": 0}
+    assert flow.run(b=[0]).result == flow([0]) == expected
 
 
 def test_a_map_gives_each_item_its_own_file(lib: Any, project: Project) -> None:

@@ -22,7 +22,8 @@ from dagmar import (
     Step,
     Stub,
 )
-from dagmar.compat.steps import NotebookOptions, ShellOptions, option_names
+from dagmar.authoring.options import option_names
+from dagmar.compat.steps import NotebookOptions, ShellOptions
 from harness import Project
 
 NESTINGS: dict[str, Callable[[Pipeline], Step]] = {
@@ -51,13 +52,11 @@ def test_options_can_be_assigned_as_attributes() -> None:
     assert (keys["timeout"], keys["returns"]) == ("2s", ["x"])
 
 
-def test_a_copy_of_a_task_takes_other_parameters() -> None:
-    first = PythonTask("first", "json:dumps", parameters={}, retry=2)
-    second = first.copy("second", parameters={"obj": "$rows"})
-    steps = Pipeline([first, second]).document()["steps"]
-    assert (steps["first"]["with"], steps["second"]["with"]) == ({}, {"obj": "$rows"})
-    assert (steps["second"]["command"], steps["second"]["retry"]) == ("json:dumps", 2)
-    assert "parameters" not in steps["second"]
+def test_the_option_parameters_is_the_key_with() -> None:
+    step = PythonTask("a", "json:dumps", parameters={"obj": "$rows"})
+    keys = Pipeline(step).document()["steps"]["a"]
+    assert keys["with"] == {"obj": "$rows"}
+    assert "parameters" not in keys
 
 
 def test_every_kind_of_step_takes_a_description() -> None:

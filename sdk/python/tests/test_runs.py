@@ -24,6 +24,7 @@ from dagmar import (
     RunFailed,
     ShellTask,
     Stub,
+    metric,
     pickled,
 )
 from harness import Project
@@ -42,14 +43,10 @@ def collect(events: AsyncIterator[Any]) -> list[Any]:
 def chat(tasks: Any) -> Pipeline:
     steps = [
         AsyncPythonTask("talk", tasks.talk, returns=["text"]),
-        tasks.measure,
+        PythonTask("measure", tasks.measure, returns=[pickled("seen"), metric("length")]),
         ShellTask("keep", "echo kept > kept.txt", catalog=Catalog(put="kept.txt")),
     ]
     return AsyncPipeline(steps, parameters={"words": 2})
-
-
-def test_decorated_function_stays_callable(tasks: Any) -> None:
-    assert tasks.measure("abc") == ({3}, 3)
 
 
 def test_run_exposes_objects_metrics_files_and_output(chat: Pipeline) -> None:

@@ -111,7 +111,7 @@ def report():
         print("the token has", len(os.environ["API_TOKEN"]), "characters", file=file)
 
 if __name__ == "__main__":
-    dagmar.Pipeline([report]).run(config="services.yaml", run_id="r")
+    dagmar.pipeline(lambda: report()).run(config="services.yaml", run_id="r")
 "#;
     project.write("flow.py", program);
     let mut python = Command::new("python3");

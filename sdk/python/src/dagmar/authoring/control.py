@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, cast, overload
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import BUILDER, required_builder
@@ -33,30 +33,42 @@ def when(condition: object) -> Iterator[None]:
         return
     builder = required_builder("dg.when")
     scope = builder.scope
-    is_reference = isinstance(condition, Reference)
-    scope.conditions.append(_boolean(builder, condition) if is_reference else bool(condition))
+    if isinstance(condition, Reference):
+        scope.conditions.append(builder.boolean(condition, "condition"))
+    else:
+        scope.conditions.append(bool(condition))
     try:
         yield
     finally:
         scope.conditions.pop()
 
 
-def cond(
-    condition: object, then: Callable[[], T] | T, otherwise: Callable[[], T] | T | None = None
-) -> T:
+@overload
+def cond(condition: object, then: Callable[[], T], otherwise: Callable[[], T] | T) -> T: ...
+
+
+@overload
+def cond(condition: object, then: Callable[[], T]) -> T | None: ...
+
+
+@overload
+def cond(condition: object, then: T, otherwise: Callable[[], T] | T) -> T: ...
+
+
+def cond(condition: object, then: Any, otherwise: Any = None) -> Any:
     """The result of `then` if the condition is true, and else that of `otherwise`.
 
     Each is a value, or a function without arguments. Only the steps of one function run.
     """
     builder = BUILDER.get()
     if builder is None or not isinstance(condition, Reference):
-        return cast("T", _result(builder, then if condition else otherwise))
-    variable = _boolean(builder, condition)
+        return _result(builder, then if condition else otherwise)
+    variable = builder.boolean(condition, "condition")
     step = builder.add_step("cond", {"type": "conditional"})
     step.keys["parameter"] = step.use(variable)
     scopes, result = _alternatives(builder, step, "cond", then, otherwise)
     step.keys["branches"] = {"true": scopes[0].document(), "false": scopes[1].document()}
-    return cast("T", result(step))
+    return result(step)
 
 
 def catch(attempt: Callable[[], T], fallback: Callable[[], T] | T | None = None) -> T:
@@ -167,11 +179,9 @@ def format(template: str, /, *args: object, **kwargs: object) -> str:
     """Like `str.format`, for values that may be references: `dg.format("{:.2f}", score)`."""
     if BUILDER.get() is None:
         return template.format(*args, **kwargs)
-    return cast("str", computed("format", template, list(args), kwargs, hint=str))
-
-
-def _boolean(builder: Builder, condition: Any) -> Variable:
-    return builder.boolean(condition, "condition")
+    return cast(
+        "str", computed("format", template, list(kwargs), *kwargs.values(), *args, hint=str)
+    )
 
 
 def _is_function(value: object) -> bool:

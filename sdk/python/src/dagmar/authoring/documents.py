@@ -14,7 +14,7 @@ from dagmar.authoring.definition import Definition
 from dagmar.authoring.graph import Builder, Inputs, Step, constant_options, objects_directory
 from dagmar.authoring.options import merge, summary
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.authoring.references import Completion, Node, Reference, Variable
+from dagmar.authoring.references import Completion, Reference, Variable
 from dagmar.authoring.signatures import VARIADIC, argument_descriptions, bind
 from dagmar.authoring.tasks import Arguments
 from dagmar.errors import PipelineError
@@ -32,9 +32,6 @@ KINDS: dict[type | None, str] = {
     File: "file",
     Dir: "dir",
 }
-
-#: The classes of the encoded values that the engine accepts for a type, if not only that type.
-_ENCODINGS: dict[type | None, tuple[type, ...]] = {float: (int, float), File: (str,), Dir: (str,)}
 
 #: The options that belong to a run, and have no effect in a nested pipeline.
 _RUN_OPTIONS = ("name", "description", "schedule", "time_limit", "fail_fast")
@@ -82,48 +79,42 @@ def _parameters(
     by_keyword = inspect.Signature([it.replace(kind=it.KEYWORD_ONLY) for it in declared])
     given = bind(pipeline.name, by_keyword, (), arguments, partial=True).arguments
     descriptions = argument_descriptions(pipeline.__doc__)
-    encoder = Inputs(builder, Step("", builder.root))
     declarations, encoded = {}, {}
     for parameter in declared:
-        name, cls = parameter.name, _parameter_class(parameter)
-        declaration: dict[str, Any] = {}
+        name, known = parameter.name, {}
         if parameter.default is not parameter.empty:
-            default = hints.with_data_paths(parameter.default, parameter.annotation)
-            declaration["default"] = _encode_parameter(encoder, parameter, default)
-        examples = list(declaration.values())
+            known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
         if name in given:
-            encoded[name] = _encode_parameter(encoder, parameter, given[name])
-            examples.append(encoded[name])
-        # `float("inf")` and `None` are not numbers for the engine.
-        fits = all(type(example) in _ENCODINGS.get(cls, (cls,)) for example in examples)
-        if not fits and name in given and _is_data(parameter, given[name]):
-            encoded[name] = encoder.encode(given[name], name)
-        if not fits and _is_data(parameter, default := parameter.default):
-            declaration["default"] = encoder.encode(default, name)
-        if name in descriptions:
-            declaration["description"] = descriptions[name]
-        declarations[name] = {"type": KINDS.get(cls, "any") if fits else "any", **declaration}
+            known["argument"] = given[name]
+        kind, known = _encode_parameter(builder.encoder(), parameter, known)
+        if name in given:
+            encoded[name] = known.pop("argument")
+        description = {"description": descriptions[name]} if name in descriptions else {}
+        declarations[name] = {"type": kind, **known, **description}
     return declarations, encoded
 
 
-def _parameter_class(parameter: Parameter) -> type | None:
+def _encode_parameter(
+    encoder: Inputs, parameter: Parameter, known: dict[str, Any]
+) -> tuple[str, dict[str, Any]]:
+    """The engine's type for a parameter, and its known values in encoded form."""
+    cls = hints.class_of(parameter.annotation)
+    if cls in (File, Dir) and all(type(value) is cls for value in known.values()):
+        return KINDS[cls], {key: os.fspath(value) for key, value in known.items()}
+    encoded = {}
+    for key, value in known.items():
+        if cls is list and value is not None:
+            # The elements of an array would each be pickled.
+            items = value.tolist() if getattr(value, "ndim", None) == 1 else value
+            encoded[key] = encoder.encode_items(items, parameter.name)
+        else:
+            encoded[key] = encoder.encode(value, parameter.name)
     if parameter.annotation is Any and type(parameter.default) in (bool, int, float, str):
-        return type(parameter.default)
-    return hints.class_of(parameter.annotation)
-
-
-def _is_data(parameter: Parameter, value: object) -> bool:
-    return hints.class_of(parameter.annotation) in (File, Dir) and isinstance(value, (File, Dir))
-
-
-def _encode_parameter(encoder: Inputs, parameter: Parameter, value: Any) -> Any:
-    if _is_data(parameter, value):
-        return os.fspath(value)
-    if hints.class_of(parameter.annotation) is list and value is not None:
-        # The elements of an array would each be pickled.
-        items = value.tolist() if getattr(value, "ndim", None) == 1 else value
-        return encoder.encode_items(items, parameter.name)
-    return encoder.encode(value, parameter.name)
+        cls = type(parameter.default)
+    # For the engine, `None` and `float("inf")` are not numbers.
+    classes = (int, float) if cls is float else (cls,)
+    fits = all(type(value) in classes for value in encoded.values())
+    return KINDS.get(cls, "any") if fits else "any", encoded
 
 
 def _run_body(builder: Builder, pipeline: PipelineFunction[..., Any]) -> Any:
@@ -139,7 +130,7 @@ def _run_body(builder: Builder, pipeline: PipelineFunction[..., Any]) -> Any:
     result = _trace(builder, pipeline, bound)
     if not builder.root.steps:
         raise PipelineError(f"`{pipeline.name}` calls no task; add `@dg.task` to its functions")
-    encoded = _ResultEncoder(builder).encode(result, "result")
+    encoded = _ResultEncoder(builder, Step("result", builder.root)).encode(result, "result")
     constant = builder.constant(encoded)
     return values.expression("parameter", constant) if constant else encoded
 
@@ -162,22 +153,10 @@ def _task_defaults(pipeline: PipelineFunction[..., Any]) -> dict[str, Any]:
 
 
 class _ResultEncoder(Inputs):
-    """Refers to the final parameters of the run. A reference whose step was skipped is None."""
-
-    def __init__(self, builder: Builder) -> None:
-        super().__init__(builder, Step("result", builder.root))
-        self._is_operand = False
+    """Refers to the final parameters of the run by their own names."""
 
     def alias(self, variable: str) -> str:
         return variable
-
-    def encode_node(self, node: Node) -> Any:
-        if self._is_operand or isinstance(node, Completion):
-            return super().encode_node(node)
-        self._is_operand, self._step.is_skippable = True, False
-        encoded = super().encode_node(node)
-        self._is_operand = False
-        return values.expression("optional", encoded) if self._step.is_skippable else encoded
 
 
 def add_nested(builder: Builder, pipeline: PipelineFunction[..., Any], arguments: Arguments) -> Any:

@@ -77,7 +77,7 @@ class Step:
     #: Whether it may fail or not run in a successful pipeline, because a later step stands for it.
     is_covered: bool = False
     #: Of a map that allows failures.
-    failures: Variable | None = None
+    failures: Reference | None = None
 
     def only_if(self, condition: str) -> None:
         if condition not in self.conditions:
@@ -265,13 +265,17 @@ class Builder:
         outputs = [self.declare_output(whole.step, name) for name in names]
         return Expression("tuple", tuple(map(Reference, outputs, parts)))
 
-    def constant(self, encoded: Any) -> str | None:
+    def encoder(self) -> Inputs:
+        """For constants, which belong to no step."""
+        return Inputs(self, Step("", self.scope))
+
+    def constant(self, encoded: Any, *, always: bool = False) -> str | None:
         """The hidden parameter for a constant that should not be written into a step."""
         text = json.dumps(encoded)
         if REPR_PREFIX in text:
             raise PipelineError(f"a reference was turned into text with `str` or `%`; {AS_TEXT}")
         # A generated section has no parameters, and its worker stores what its markers name.
-        if self.prefix or (len(text) <= _INLINE_CHARS_MAX and not _NOT_INLINE.search(text)):
+        if self.prefix or not (always or len(text) > _INLINE_CHARS_MAX or _NOT_INLINE.search(text)):
             return None
         name = f"_constant_{hashlib.sha256(text.encode()).hexdigest()[:12]}"
         self.constants[name] = encoded
@@ -342,14 +346,6 @@ class Inputs(ReferenceEncoder):
             return f"${constant}"
         return f"${encoded}" if isinstance(encoded, str) and encoded.startswith("$") else encoded
 
-    def encode(self, value: object, name: str) -> Any:
-        try:
-            return super().encode(value, name)
-        except PipelineError:
-            raise
-        except ValueError as error:
-            raise PipelineError(str(error)) from None
-
     def encode_node(self, node: Node) -> Any:
         if isinstance(node, Completion):
             for step in node.steps:
@@ -401,5 +397,5 @@ def objects_directory() -> str:
 def _identifier(text: str) -> str:
     """A name that can follow `$`, is not hidden, and is not reserved, as `PATH` is."""
     name = re.sub(r"[\W_]+", "_", text, flags=re.ASCII).strip("_")[:_NAME_CHARS_MAX]
-    name = name.lower() if len(name) > 1 and name[:2].isalpha() and name[:2].isupper() else name
+    name = name.lower() if re.match("[A-Z]{2}", name) else name
     return name if name[:1].isalpha() else f"value_{name}".rstrip("_")

@@ -271,7 +271,8 @@ def with_data_paths(value: Any, expected: Any) -> Any:
         return value
     cls = class_of(options[0])
     if cls in (File, Dir) and isinstance(value, (str, PurePath)):
-        return value if isinstance(value, (File, Dir)) else cls(os.fspath(value))
+        # `directory / name` is a `Dir` even if it names a file.
+        return value if type(value) is cls else cls(os.fspath(value))
     if type(value) in (list, tuple) and class_of(item(options[0])) in (File, Dir):
         return type(value)(with_data_paths(part, item(options[0])) for part in value)
     return value

@@ -33,9 +33,11 @@ def caller() -> tuple[str, int]:
 
 
 def calling_line() -> str:
-    """`FILE:LINE` of the innermost frame of the user's code."""
+    """`FILE:LINE` of the code that has called into this package."""
     frame = sys._getframe(1)
-    while not is_user_code(frame.f_code.co_filename) and frame.f_back is not None:
+    while frame.f_back is not None and (
+        is_sdk_code(frame.f_code.co_filename) or frame.f_globals.get("__name__") == "contextlib"
+    ):
         frame = frame.f_back
     return line(frame.f_code.co_filename, frame.f_lineno)
 
@@ -197,8 +199,8 @@ def _import_path(function: Any) -> str:
 
 
 def unwrap_task(value: Any) -> Any:
-    """The function of a step that `@task` created; any other value unchanged."""
-    # A wrapper around a step has copies of its attributes, so check the class.
+    """The function that `@task` has decorated; any other value unchanged."""
+    # A wrapper around a task has copies of its attributes, so check the class.
     return value.dagmar_function if hasattr(type(value), "dagmar_function") else value
 
 

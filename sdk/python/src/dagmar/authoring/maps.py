@@ -7,11 +7,11 @@ import inspect
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from dagmar.authoring import hints, steps
 from dagmar.authoring.context import BUILDER
-from dagmar.authoring.graph import Builder, Inputs, Step, constant_options, has_references
+from dagmar.authoring.graph import Builder, Step, constant_options, has_references
 from dagmar.authoring.options import MapOptions, option_names, suggestion
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import (
@@ -24,7 +24,7 @@ from dagmar.authoring.references import (
     label,
     node_of,
 )
-from dagmar.authoring.signatures import signature_of
+from dagmar.authoring.signatures import checked, signature_of
 from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
 from dagmar.errors import PipelineError
 from dagmar.files import Dir
@@ -88,8 +88,7 @@ def failures(results: Sequence[Any]) -> list[FailedItem]:
     )
     if step is None or step.failures is None:
         raise PipelineError("`dg.failures` takes the result of `.map(..., allow_failures=True)`")
-    reference: Any = Reference(step.failures, hints.list_of(FailedItem))
-    return reference  # type: ignore[no-any-return]
+    return cast("list[FailedItem]", step.failures)
 
 
 @dataclass
@@ -100,6 +99,7 @@ class _Call:
     name: str
     fixed: dict[str, Any]
     options: dict[str, Any]
+    parameters: Mapping[str, inspect.Parameter]
     #: The parameter that receives the item; None if the item sets arguments by name.
     parameter: inspect.Parameter | None
     is_positional: bool
@@ -114,6 +114,8 @@ class _Call:
 
 def apply(target: Any, positional: Sequence[Any], keywords: dict[str, Any]) -> Any:
     name = target.name if isinstance(target, Decorated) else type(target).__name__
+    if not positional and not callable(target):
+        raise PipelineError('construct a class task before you map it: `Embed("model").map(items)`')
     if len(positional) != 1:
         raise PipelineError(
             f"`{name}.map` takes one list of items, and the same keywords for all of them:"
@@ -174,7 +176,7 @@ def _plan_call(target: Any, name: str, items: Any, keywords: dict[str, Any]) -> 
         )
     is_first = parameter is not None and parameter is remaining[0]
     is_positional = is_first and remaining[0].kind is not inspect.Parameter.KEYWORD_ONLY
-    return _Call(target, name, fixed, options, parameter, is_positional)
+    return _Call(target, name, fixed, options, signature.parameters, parameter, is_positional)
 
 
 def _batches(items: list[Any], size: int | None) -> list[Any]:
@@ -199,25 +201,18 @@ def _loop(call: _Call, source: Any) -> list[Any]:
 
 def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
     options = constant_options(call.options)
-    batch = options.pop("batch", None)
-    sources = _Sources(builder, call)
-    item_hint = _item_hint(items)
-    if isinstance(items, Combinations) and items.is_grid:
-        columns = {name: sources.column(column) for name, column in items.columns.items()}
-    else:
-        source = _zipped(builder, items) if isinstance(items, Combinations) else items
-        if isinstance(source, list):
-            source, batch = _batches(source, batch), None
-        columns = {call.parameter.name if call.parameter else "item": sources.column(source)}
     allowed = options.pop("allow_failures", False)
-    keys = {"type": "map", **options, **({"batch": batch} if batch else {}), **sources.keys()}
-    step = builder.add_step(call.name, keys)
+    sources = _Sources(builder, call)
+    columns, item_hints = _columns(call, items)
+    is_grid = isinstance(items, Combinations) and items.is_grid
+    if isinstance(items, Combinations) and not is_grid:
+        columns = {"item": _zipped(columns)}
+    stored = {name: sources.store(column, inline=is_grid) for name, column in columns.items()}
+    step = builder.add_step(call.name, {"type": "map", **options, **sources.keys()})
     with builder.nested(step) as branch:
-        item = _bind_items(builder, step, items, columns, item_hint, "batch" in call.options)
-        args, kwargs = call.arguments(item)
+        args, kwargs = call.arguments(_bind_items(builder, step, call, items, stored, item_hints))
         if type(call.target) is TaskFunction:
-            bound, bound_names = call.target._bound
-            arguments = (*bound, *args), {**bound_names, **kwargs}
+            arguments = call.target._arguments(args, kwargs)
             result = steps.add_call(builder, call.target, arguments, is_item=True)
         else:
             result = call.target(*args, **kwargs)
@@ -226,65 +221,78 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
     if allowed is not False:
         name = builder.variable_name(f"{step.name}_failures")
         step.keys.update(allow_failures="all" if allowed is True else allowed, failures_as=name)
-        step.failures = Variable(name, step.scope, step, is_list=True)
+        failed = Reference(Variable(name, step.scope, step), hints.list_of(FailedItem))
+        names = dict(builtins.zip(step.keys.get("matrix", ()), columns))
+        # A key of the matrix has another name if it would have hidden a parameter.
+        is_renamed = list(names) != list(names.values())
+        step.failures = (
+            computed("rename", failed, names, hint=failed._hint) if is_renamed else failed
+        )
     if output is None:
         return Reference(Completion([step]), hints.NONE)
-    return Reference(
-        Variable(output, step.scope, step, is_list=True), hints.list_of(hint_of(result))
-    )
+    results = Variable(output, step.scope, step, is_list=True)
+    return Reference(results, hints.list_of(hint_of(result)))
 
 
-def _zipped(builder: Builder, items: Combinations) -> Any:
-    if not all(isinstance(column, list) for column in items.columns.values()):
-        columns = {name: computed("items", column) for name, column in items.columns.items()}
-        return computed("zip", columns)
+def _columns(call: _Call, items: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The collections of a map and the types of their items, by argument. Checks constant items."""
+    is_batched = "batch" in call.options
+    if isinstance(items, Combinations):
+        columns, parameters = dict(items.columns), {} if is_batched else call.parameters
+    else:
+        assert call.parameter is not None
+        expected = call.parameter.annotation
+        parameter = call.parameter.replace(
+            annotation=hints.item(expected) if is_batched else expected
+        )
+        columns, parameters = {parameter.name: items}, {parameter.name: parameter}
+    item_hints = {name: hints.item(hint_of(column)) for name, column in columns.items()}
+    for name, column in columns.items():
+        if isinstance(column, list) and name in parameters:
+            columns[name] = [checked(call.name, parameters[name], item) for item in column]
+            item_hints[name] = parameters[name].annotation
+    return columns, item_hints
+
+
+def _zipped(columns: dict[str, Any]) -> Any:
+    if not all(isinstance(column, list) for column in columns.values()):
+        return computed("zip", {name: computed("items", it) for name, it in columns.items()})
     try:
-        return items.rows()
+        return OPERATIONS["zip"](columns)
     except ValueError as error:
         raise PipelineError(str(error)) from None
-
-
-def _item_hint(items: Any) -> Any:
-    """The type of an item; for combinations, that of each argument by its name."""
-    if isinstance(items, Combinations):
-        return {name: _item_hint(column) for name, column in items.columns.items()}
-    if not isinstance(items, list):
-        return hints.item(hint_of(items))
-    found = {hint_of(item) if isinstance(item, Reference) else type(item) for item in items}
-    return found.pop() if len(found) == 1 else Any
 
 
 def _bind_items(
     builder: Builder,
     step: Step,
+    call: _Call,
     items: Any,
-    columns: Mapping[str, Any],
-    hint: Any,
-    is_batched: bool,
+    stored: Mapping[str, Variable | list[Any]],
+    item_hints: Mapping[str, Any],
 ) -> Any:
     """Writes the source of a map into its keys, and returns what stands for an item."""
-    sources = {
-        name: f"${step.use(column)}" if isinstance(column, Variable) else column
-        for name, column in columns.items()
+    sources: dict[str, Any] = {
+        name: f"${step.use(it)}" if isinstance(it, Variable) else it for name, it in stored.items()
     }
-    is_grid = isinstance(items, Combinations) and items.is_grid
-    if is_grid and not is_batched:
+    is_combination, is_batched = isinstance(items, Combinations), "batch" in call.options
+    if is_combination and items.is_grid and not is_batched:
         variables = {name: builder.item(name) for name in sources}
         step.keys["matrix"] = {variables[name].name: sources[name] for name in sources}
-        return {name: Reference(variable, hint[name]) for name, variable in variables.items()}
-    name, source = next(iter(sources.items()))
-    variable = builder.item("batch" if is_grid else name)
-    if is_grid:
-        step.keys.update(matrix=sources, iterate_as=variable.name)
-    elif isinstance(source, str):
-        step.keys.update(iterate_on=source.removeprefix("$"), iterate_as=variable.name)
+        return {name: Reference(variables[name], item_hints[name]) for name in sources}
+    if is_combination and items.is_grid:
+        name, step.keys["matrix"] = "batch", sources
     else:
-        step.keys["matrix"] = {variable.name: source}
+        [(name, source)] = sources.items()
+        step.keys["iterate_on"] = source.removeprefix("$")
+    variable = builder.item(name)
+    step.keys["iterate_as"] = variable.name
     if is_batched:
-        return Reference(variable, hints.list_of(dict if isinstance(hint, dict) else hint))
-    if isinstance(hint, dict):
-        return {key: computed("getitem", Reference(variable), key, hint=hint[key]) for key in hint}
-    return Reference(variable, hint)
+        return Reference(variable, hints.list_of(dict if is_combination else item_hints[name]))
+    if is_combination:
+        row = Reference(variable)
+        return {key: computed("getitem", row, key, hint=hint) for key, hint in item_hints.items()}
+    return Reference(variable, item_hints[name])
 
 
 def _collected(builder: Builder, name: str, result: Any) -> str | None:
@@ -309,14 +317,15 @@ class _Sources:
     def keys(self) -> dict[str, str]:
         return {} if self._pattern in (None, _ALL_FILES) else {"glob": str(self._pattern)}
 
-    def column(self, items: Any) -> Variable | list[Any]:
+    def store(self, items: Any, *, inline: bool) -> Variable | list[Any]:
+        """With `inline`, the result may be the encoded items themselves."""
         builder, node = self._builder, node_of(items)
         if isinstance(items, list) and not has_references(builder, items):
-            parameter = self._call.parameter
-            items = hints.with_data_paths(items, hints.list_of(parameter and parameter.annotation))
-            encoded = Inputs(builder, Step("", builder.scope)).encode_items(items, "items")
-            constant = builder.constant(encoded)
-            return Variable(constant, builder.root) if constant else encoded
+            encoded = builder.encoder().encode_items(items, "items")
+            if constant := builder.constant(encoded, always=not inline):
+                return Variable(constant, builder.root)
+            if inline:
+                return encoded
         if isinstance(node, Variable) and node.declaration and hints.class_of(items._hint) is list:
             # Only now: as one value, a long list is much smaller and faster.
             node.declaration["type"], node.is_list = "list", True
@@ -348,7 +357,7 @@ class _Sources:
                 return None, ""
             node, pattern = node_of(items), f"{name.strip('/')}/{pattern}"
         if isinstance(items, Dir):
-            encoded = Inputs(self._builder, Step("", self._builder.scope)).encode(items, "items")
+            encoded = self._builder.encoder().encode(items, "items")
             constant = self._builder.constant(encoded)
             node = Variable(constant, self._builder.root) if constant else None
         is_directory = hints.class_of(hint_of(items)) is Dir and type(pattern) is str

@@ -72,6 +72,14 @@ class ValueNeededError(PipelineError):
 class ReferenceEncoder(Encoder):
     """An encoder for values that may contain references."""
 
+    def encode(self, value: object, name: str) -> Any:
+        try:
+            return super().encode(value, name)
+        except PipelineError:
+            raise
+        except ValueError as error:
+            raise PipelineError(str(error)) from None
+
     def encode_node(self, node: Node) -> Any:
         raise NotImplementedError
 

@@ -122,7 +122,7 @@ class Notebook(_Script):
         returns: str | Sequence[str] | Mapping[str, Any] = (),
         **inputs: Any,
     ) -> Any:
-        """Runs a notebook, which receives the keywords as variables. `returns` is as for `shell`."""
+        """Runs a notebook. The keywords and `returns` are its variables, as for `shell`."""
         name = os.path.splitext(os.path.basename(path))[0]
         keys = {"command_type": "notebook", "command": os.fspath(path), "convert_values": False}
         return self._add(name, keys, returns, inputs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import re
 import sys
@@ -78,17 +79,18 @@ def bind(
         raise PipelineError(f"`{name}({', '.join(parameters)})`: {error}") from None
     for key, value in bound.arguments.items():
         parameter = parameters[key]
+        check = functools.partial(checked, name, parameter)
         if parameter.kind is parameter.VAR_POSITIONAL:
-            value = tuple(_checked(name, parameter, item) for item in value)  # noqa: PLW2901
+            bound.arguments[key] = tuple(map(check, value))
         elif parameter.kind is parameter.VAR_KEYWORD:
-            value = {k: _checked(name, parameter, item) for k, item in value.items()}  # noqa: PLW2901
-        bound.arguments[key] = (
-            value if parameter.kind in VARIADIC else _checked(name, parameter, value)
-        )
+            bound.arguments[key] = {keyword: check(item) for keyword, item in value.items()}
+        else:
+            bound.arguments[key] = check(value)
     return bound
 
 
-def _checked(function: str, parameter: Parameter, value: Any) -> Any:
+def checked(function: str, parameter: Parameter, value: Any) -> Any:
+    """An argument that fits the annotation, with files and directories in place of paths."""
     expected = parameter.annotation
     if expected is Any or value is parameter.default:
         return value

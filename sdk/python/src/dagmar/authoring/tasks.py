@@ -26,19 +26,21 @@ if TYPE_CHECKING:
 
     P = ParamSpec("P")
     Q = ParamSpec("Q")
-    R_co = TypeVar("R_co", covariant=True)
+    C = TypeVar("C", bound=type)
+    C_co = TypeVar("C_co", covariant=True)
 
-    class CallableClass(Protocol[P, Q, R_co]):
-        @property
-        def __mro__(self) -> tuple[type, ...]: ...
+    class TaskClass(Generic[C_co]):
+        """The static type of a decorated class."""
 
-        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Callable[Q, R_co]: ...
+        def __call__(
+            self: TaskClass[Callable[P, Callable[Q, R]]], *args: P.args, **kwargs: P.kwargs
+        ) -> TaskFunction[Q, R]: ...
+
+        def options(self, **options: Unpack[CallOptions]) -> Self: ...
 
     class TaskDecorator(Protocol):
         @overload
-        def __call__(  # type: ignore[overload-overlap]
-            self, function: CallableClass[P, Q, R], /
-        ) -> Callable[P, TaskFunction[Q, R]]: ...
+        def __call__(self, function: C, /) -> TaskClass[C]: ...
 
         @overload
         def __call__(
@@ -63,7 +65,7 @@ class Decorated(Mappable):
     __qualname__: str
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
-        update_wrapper(self, function, updated=())
+        update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         #: The undecorated function.
         self.function = function
         self._options = merge({}, options)
@@ -104,9 +106,11 @@ class TaskFunction(Decorated, Generic[P, R]):
         #: What `functools.partial` has bound. These arguments are passed like any others.
         self._bound: Arguments = ((), {})
         if isinstance(function, partial):
-            function, self._bound = function.func, (function.args, function.keywords)
-        if isinstance(function, TaskFunction) and function._bound == ((), {}):
+            self._bound = function.args, function.keywords
+            function = function.func
+        if isinstance(function, TaskFunction) and type(function) is type(self):
             options, constructor = merge(function._options, options), function._constructor
+            self._bound = function._arguments(*self._bound)
             function = function.function
         super().__init__(function, options)
         #: The arguments for the class, if the task is one.
@@ -118,7 +122,7 @@ class TaskFunction(Decorated, Generic[P, R]):
         return self.function
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        arguments = (*self._bound[0], *args), {**self._bound[1], **kwargs}
+        arguments = self._arguments(args, kwargs)
         builder = BUILDER.get()
         result: R
         if builder is None:
@@ -131,6 +135,9 @@ class TaskFunction(Decorated, Generic[P, R]):
         """The same task with other options: `fit.options(gpus=2, after=setup())(data)`."""
         check_options(f"`{self.name}.options`", options, CallOptions)
         return self._with_options(options)
+
+    def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        return (*self._bound[0], *args), {**self._bound[1], **kwargs}
 
     def _plain(self) -> Callable[..., Any]:
         if self._constructor is not None:
@@ -199,6 +206,15 @@ class _Constructor:
         return new(cls) if new is object.__new__ else new(cls, *args, **kwargs)
 
 
+class _OptionsMethod:
+    """`options` of a class task, which can also precede the constructor's arguments."""
+
+    def __get__(self, instance: Any, cls: Any) -> Callable[..., Any]:
+        if instance is not None:
+            return partial(ClassTask.options, instance)
+        return lambda **options: lambda *args, **kwargs: cls(*args, **kwargs).options(**options)
+
+
 def _class_task(cls: type, options: Mapping[str, Any], /, *args: Any, **kwargs: Any) -> Any:
     instance: TaskFunction[..., Any] = TaskFunction(cls, options, (args, kwargs))
     if (builder := BUILDER.get()) is not None:
@@ -213,10 +229,10 @@ def _decorate_class(cls: type, options: Mapping[str, Any]) -> Any:
     if BUILDER.get() is not None or locations.find_by_name(cls) is cls:
         # This is `task(SomeClass)`, which must not change a class that other code uses.
         return partial(_class_task, cls, options)
-    cls.__new__ = staticmethod(_Constructor(cls, options))  # type: ignore[assignment]
-    for name in ("map", "options"):
+    cls.__new__ = staticmethod(_Constructor(cls, options))  # type: ignore[method-assign]
+    for name, method in (("map", ClassTask.map), ("options", _OptionsMethod())):
         if not hasattr(cls, name):
-            setattr(cls, name, getattr(ClassTask, name))
+            setattr(cls, name, method)
     return cls
 
 
@@ -230,9 +246,7 @@ def check_decorator(name: str, function: object, options: Mapping[str, Any], kno
 
 
 @overload
-def task(  # type: ignore[overload-overlap]
-    function: CallableClass[P, Q, R], /, **options: Unpack[TaskOptions]
-) -> Callable[P, TaskFunction[Q, R]]: ...
+def task(function: C, /, **options: Unpack[TaskOptions]) -> TaskClass[C]: ...
 
 
 @overload

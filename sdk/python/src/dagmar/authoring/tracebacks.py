@@ -33,7 +33,9 @@ def _locate(error: Exception, definition: str) -> PipelineError | None:
         entries.append(entry)
         entry = entry.tb_next
     is_ours = isinstance(error, PipelineError)
-    advice = _advice(entries) if isinstance(error, ValueNeededError) or not is_ours else ""
+    # Libraries reject a reference like any other object of the wrong type.
+    is_misuse = isinstance(error, ValueNeededError if is_ours else (TypeError, ValueError))
+    advice = _advice(entries) if is_misuse else ""
     if not is_ours and not advice:
         return None
     own = [it for it in entries if locations.is_user_code(it.tb_frame.f_code.co_filename)]

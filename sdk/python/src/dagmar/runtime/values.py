@@ -56,13 +56,18 @@ def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(columns, row)) for row in zip(*columns.values())]
 
 
-#: The operations of an expression, besides `parameter` and `optional`.
+#: The operations of an expression, besides `parameter`.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
-    "format": lambda template, args, kwargs: template.format(*args, **kwargs),
+    "format": lambda template, names, *items: template.format(
+        *items[len(names) :], **dict(zip(names, items))
+    ),
     "items": _items,
     "zip": _zip,
+    "rename": lambda failures, names: [
+        {**it, "item": {names[key]: value for key, value in it["item"].items()}} for it in failures
+    ],
     "add": lambda *terms: reduce(operator.add, terms),
     "invert": lambda value: not value if isinstance(value, bool) else ~value,
     "glob": lambda directory, pattern: list(directory.glob(pattern)),
@@ -136,15 +141,11 @@ class Encoder:
         return {**encoded, "links": [link._encode(self) for link in links]} if links else encoded
 
 
-class MissingParameterError(KeyError):
-    """The step that would have set a parameter was skipped."""
-
-
 class Source(Protocol):
     """Where the decoder finds what a stored value refers to."""
 
     def parameter(self, name: str) -> Any:
-        """The decoded value of a parameter. May raise `MissingParameterError`."""
+        """The decoded value of a parameter."""
 
     def path(self, reference: dict[str, Any]) -> str | os.PathLike[str]:
         """The location of a file or directory."""
@@ -159,11 +160,6 @@ def decode(stored: Any, source: Source) -> Any:
         return [decode(item, source) for item in stored]
     if type(stored) is not dict:
         return stored
-    if stored.get(EXPRESSION_KEY) == "optional":
-        try:
-            return decode(stored["of"][0], source)
-        except MissingParameterError:
-            return None
     if EXPRESSION_KEY in stored:
         operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
         return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)
