@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from dagmar.authoring.pipelines import PipelineFunction, pipeline
     from dagmar.authoring.scripts import notebook, shell
     from dagmar.authoring.tasks import TaskFunction, task
-    from dagmar.client.runs import Run, RunFailed
+    from dagmar.client.runs import Run, RunFailed, RunList, runs
+    from dagmar.client.steps import RunStep
     from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
     from dagmar.compat.pipeline import Pipeline
     from dagmar.compat.steps import (
@@ -83,7 +84,8 @@ _LAZY_EXPORTS = {
     "errors": ["Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
-    "client.runs": ["Run", "RunFailed"],
+    "client.runs": ["Run", "RunFailed", "RunList", "runs"],
+    "client.steps": ["RunStep"],
     "compat.steps": [
         "Approval",
         "AsyncPythonTask",
@@ -132,6 +134,8 @@ __all__ = [
     "PythonTask",
     "Run",
     "RunFailed",
+    "RunList",
+    "RunStep",
     "Section",
     "ShellJob",
     "ShellTask",
@@ -168,6 +172,7 @@ __all__ = [
     "pipeline",
     "put_in_catalog",
     "put_object",
+    "runs",
     "set_parameter",
     "shell",
     "start_interactive_session",
