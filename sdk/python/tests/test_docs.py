@@ -33,6 +33,13 @@ def test_examples_run(project: Project, example: str, expected: str) -> None:
     assert project.python(REPOSITORY / "examples/python" / example).stdout == expected
 
 
+def test_the_tests_in_the_guide_pass(project: Project) -> None:
+    guide = (REPOSITORY / "docs/guides/python-runs.md").read_text("utf-8")
+    for name, text in re.findall(r'```python title="(.*?)"\n(.*?)```', guide, re.DOTALL):
+        project.write(name, text)
+    assert "2 passed" in project.python("-m", "pytest", "test_sweep.py").stdout
+
+
 def test_package_has_the_version_of_the_binary(project: Project) -> None:
     version = project.dagmar("version").stdout.split()[1]
     assert f'\nversion = "{version}"\n' in (SDK / "pyproject.toml").read_text("utf-8")

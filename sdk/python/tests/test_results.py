@@ -188,6 +188,14 @@ def test_an_unguarded_script_in_another_directory_runs_once(project: Project) ->
     assert project.python("jobs/flow.py").stdout == "4 1\n"
 
 
+def test_a_pipeline_runs_in_a_subdirectory(
+    project: Project, sweep: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / "notebooks").mkdir()
+    monkeypatch.chdir("notebooks")
+    assert sweep.train.run(Cs=[1]).result == sweep.Trial(1, 6)
+
+
 def test_retry_uses_the_definitions_of_the_process(sweep: Any) -> None:
     settings = {"C": -1.0}
 

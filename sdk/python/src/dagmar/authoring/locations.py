@@ -72,6 +72,20 @@ def search_path() -> list[str]:
     return _source_dirs()
 
 
+def external_root(module: str) -> str:
+    """The directory from which a module was imported, if that is outside of the project.
+
+    This is where the code is if a notebook or a test runs in a subdirectory.
+    """
+    file = getattr(sys.modules.get(module), "__file__", None)
+    if not file or module == "__main__" or not is_user_code(file):
+        return ""
+    root = os.path.abspath(file).removesuffix(f"{os.sep}__init__.py")
+    for _ in module.split("."):
+        root = os.path.dirname(root)
+    return root if os.path.isabs(_relative(file)) else ""
+
+
 def relative(file: str) -> str:
     return _relative(file)
 

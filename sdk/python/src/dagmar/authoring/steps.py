@@ -69,9 +69,14 @@ def _command(builder: Builder, task: TaskFunction[..., Any]) -> str | None:
     found = locations.find_by_name(task.function)
     if locations.unwrap_task(found) == task.dagmar_function:
         try:
-            return locations.import_path(found)
+            command = locations.import_path(found)
         except PipelineError:
             pass
+        else:
+            root = locations.external_root(found.__module__)
+            if root and root not in builder.search_path:
+                builder.search_path = [root, *builder.search_path]
+            return command
     # Only a pickle can replace the references in a closure with their values.
     if builder.functions is None or _captures_references(task.function):
         return None

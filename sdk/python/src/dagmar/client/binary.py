@@ -105,18 +105,21 @@ class Target:
         """Runs a command and shows its progress, and with `logs` the output of steps."""
         with temporary_file(stdin) as input_file, tempfile.NamedTemporaryFile() as response:
             flags = ["--logs", "--response-file", response.name] if logs else []
-            env = environment()
+            env, progress = environment(), sys.stderr
             if "ipykernel" in sys.modules:
-                env.setdefault(_REDRAW_VARIABLE, "1")
+                # Jupyter would show the progress in red, like an error.
+                env, progress = {_REDRAW_VARIABLE: "1", **env}, sys.stdout
+            shares_pipe = logs and progress is sys.stdout
+            sys.stdout.flush()
             process = subprocess.Popen(
                 self.command([*args, "--output", "json", *flags]),
                 stdin=input_file,
                 stdout=_destination(sys.stdout, sys.__stdout__) if logs else response,
-                stderr=_destination(sys.stderr, sys.__stderr__),
+                stderr=subprocess.STDOUT if shares_pipe else _destination(progress, sys.__stderr__),
                 cwd=self.directory,
                 env=env,
             )
-            code = _wait(process)
+            code = _wait(process, progress)
             response.seek(0)
             return Response.parse(code, response.read().decode())
 
@@ -149,15 +152,14 @@ def query(args: Sequence[str], stdin: str = "", directory: str | None = None) ->
 
 def _destination(stream: TextIO, original: TextIO | None) -> int | None:
     """In a notebook or a test, a standard stream is an object that the binary cannot inherit."""
-    sys.stdout.flush()
     return None if stream is original else subprocess.PIPE
 
 
-def _wait(process: subprocess.Popen[bytes]) -> int:
+def _wait(process: subprocess.Popen[bytes], progress: TextIO) -> int:
     """Forwards the output of a process as it comes, because a progress bar ends no line."""
     interrupted = False
     with process, selectors.DefaultSelector() as selector:
-        for pipe, stream in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+        for pipe, stream in ((process.stdout, sys.stdout), (process.stderr, progress)):
             if pipe is not None:
                 decoder = codecs.getincrementaldecoder("utf-8")("replace")
                 selector.register(pipe, selectors.EVENT_READ, (stream, decoder))

@@ -36,7 +36,10 @@ _STATUS_COLOURS = {
 _OTHER_COLOUR = "#57606b"
 
 _CELL = "text-align:left;padding:3px 12px 3px 4px"
-_BLOCK = "margin:4px 0 8px;padding:6px 10px;background:#8882;color:inherit;white-space:pre-wrap"
+_BLOCK = (
+    "margin:4px 0 8px;padding:6px 10px;background-color:#8882;color:inherit;"
+    "font-family:monospace;white-space:pre-wrap"
+)
 
 _TERMINAL_CODE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 

@@ -72,7 +72,7 @@ class Program:
     #: The name by which the CLI can load the pipeline from that file, if any.
     name: str = ""
     #: For an inline run: what its steps call, by their `command`.
-    functions: Mapping[str, Callable[..., Any]] | None = None
+    functions: dict[str, Callable[..., Any]] | None = None
 
 
 #: Builds a program again, from the definitions that the process has by then.
@@ -136,6 +136,9 @@ def _run_of(target: Target, response: Response, program: Program, redefine: Rede
         assert redefine is not None
         current = redefine()
         if current.functions is not None:
+            # A section that was generated before is not built again.
+            for command, function in (program.functions or {}).items():
+                current.functions.setdefault(command, function)
             return _execute_inline(target, [*args, "-"], current)
         return target.follow([*args, "-"], _serialize(current.document))
 
