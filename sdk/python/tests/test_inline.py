@@ -94,7 +94,6 @@ def test_a_failed_run_is_retried_inline() -> None:
 def test_a_class_is_constructed_once_for_each_run() -> None:
     constructed = []
 
-    @dg.task
     class Scale:
         def __init__(self, factor: int) -> None:
             constructed.append(factor)
@@ -105,7 +104,8 @@ def test_a_class_is_constructed_once_for_each_run() -> None:
 
     @dg.pipeline
     def flow() -> Any:
-        return Scale(3).map(Scale(2).map([1, 2]))
+        scale = dg.task(Scale)
+        return scale(3).map(scale(2).map([1, 2]))
 
     assert flow.run(inline=True).result == flow.run(inline=True).result == [6, 12]
     assert constructed == [2, 3, 2, 3]

@@ -152,7 +152,7 @@ class _Executor:
         error = runner.run_inline(function, mode, command, list(declarations))
         if error is None:
             return 0
-        if isinstance(error, SystemExit):
+        if isinstance(error, SystemExit) and not _is_from_debugger(error):
             return _exit_code(error)
         if isinstance(error, (runner.StepError, data.FetchError)):
             print(f"dagmar: {error}", file=sys.stderr)
@@ -165,6 +165,12 @@ class _Executor:
         log.copy("".join(traceback.format_exception(type(error), error, error.__traceback__)))
         log.original.write(f"dagmar: `{step}` raised {summary}")
         return 1
+
+
+def _is_from_debugger(exit: SystemExit) -> bool:
+    """Since Python 3.14, `quit` after `breakpoint()` exits instead of raising `BdbQuit`."""
+    frames = [frame for frame, _ in traceback.walk_tb(exit.__traceback__)]
+    return bool(frames) and frames[-1].f_globals.get("__name__") == "pdb"
 
 
 def _exit_code(exit: SystemExit) -> int:
