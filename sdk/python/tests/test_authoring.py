@@ -87,9 +87,10 @@ def test_options_override_the_defaults_of_pipelines(lib: Any) -> None:
         lib.Scale.options(gpus=1)(2)(3)
         lib.Scale(2).options(mutex="gpu", idempotent=False, retry=9)(3)
 
-    first, second = steps_of(
-        lambda: inner(), cache=True, retry=5, env={"A": "a", "B": "b"}
-    ).values()
+    def outer() -> None:
+        inner()
+
+    first, second = steps_of(outer, cache=True, retry=5, env={"A": "a", "B": "b"}).values()
     assert first["resources"] == {"memory": "1GB", "cpus": 0.5, "gpus": 1}
     assert first["env"] == {"A": "a", "B": "inner"}
     assert first["with"] == {"value": 3, "_init_factor": 2}

@@ -110,8 +110,12 @@ def report():
     with open("report.txt", "w") as file:
         print("the token has", len(os.environ["API_TOKEN"]), "characters", file=file)
 
+@dagmar.pipeline
+def flow():
+    report()
+
 if __name__ == "__main__":
-    dagmar.pipeline(lambda: report()).run(config="services.yaml", run_id="r")
+    flow.run(config="services.yaml", run_id="r")
 "#;
     project.write("flow.py", program);
     let mut python = Command::new("python3");

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     class TaskDecorator(Protocol):
         @overload
-        def __call__(self, function: C, /) -> TaskClass[C]: ...
+        def __call__(self, function: C, /) -> TaskClass[C]: ...  # type: ignore[overload-overlap]
 
         @overload
         def __call__(
@@ -246,7 +246,7 @@ def check_decorator(name: str, function: object, options: Mapping[str, Any], kno
 
 
 @overload
-def task(function: C, /, **options: Unpack[TaskOptions]) -> TaskClass[C]: ...
+def task(function: C, /, **options: Unpack[TaskOptions]) -> TaskClass[C]: ...  # type: ignore[overload-overlap]
 
 
 @overload
