@@ -22,7 +22,8 @@ from dagmar import (
     Step,
     Stub,
 )
-from dagmar.compat.steps import NotebookOptions, ShellOptions, option_names
+from dagmar.authoring.options import option_names
+from dagmar.compat.steps import NotebookOptions, ShellOptions
 from harness import Project
 
 NESTINGS: dict[str, Callable[[Pipeline], Step]] = {
@@ -51,13 +52,11 @@ def test_options_can_be_assigned_as_attributes() -> None:
     assert (keys["timeout"], keys["returns"]) == ("2s", ["x"])
 
 
-def test_a_copy_of_a_task_takes_other_parameters() -> None:
-    first = PythonTask("first", "json:dumps", parameters={}, retry=2)
-    second = first.copy("second", parameters={"obj": "$rows"})
-    steps = Pipeline([first, second]).document()["steps"]
-    assert (steps["first"]["with"], steps["second"]["with"]) == ({}, {"obj": "$rows"})
-    assert (steps["second"]["command"], steps["second"]["retry"]) == ("json:dumps", 2)
-    assert "parameters" not in steps["second"]
+def test_the_option_parameters_is_the_key_with() -> None:
+    step = PythonTask("a", "json:dumps", parameters={"obj": "$rows"})
+    keys = Pipeline(step).document()["steps"]["a"]
+    assert keys["with"] == {"obj": "$rows"}
+    assert "parameters" not in keys
 
 
 def test_every_kind_of_step_takes_a_description() -> None:
@@ -178,7 +177,7 @@ def test_time_limit_of_a_nested_pipeline_applies(nesting: str) -> None:
     inner = Pipeline([ShellTask("slow", "sleep 60")], time_limit="50ms")
     with pytest.raises(RunFailed) as caught:
         Pipeline([NESTINGS[nesting](inner)]).run()
-    assert caught.value.run.status == "FAIL"
+    assert caught.value.run.status == "failed"
 
 
 def test_time_limit_of_a_handler_is_rejected() -> None:
@@ -223,6 +222,8 @@ def test_top_level_options_are_rejected_when_nested(nesting: str, option: str, a
 def test_sdk_covers_the_schema(project: Project, definition: str, class_name: str | None) -> None:
     expressed_differently = {"type", "command", "command_type", "executor_config", "sections"}
     expressed_differently |= {"max_time", "use", "from", "with", "dag_definition"}
+    # These belong to `@task`; the classes always convert values, as their ancestors do.
+    expressed_differently |= {"reuse", "convert_values"}
     if class_name is None:
         supported = {*option_names(NotebookOptions), *option_names(ShellOptions)}
     else:

@@ -24,6 +24,7 @@ from dagmar import (
     RunFailed,
     ShellTask,
     Stub,
+    metric,
     pickled,
 )
 from harness import Project
@@ -42,19 +43,15 @@ def collect(events: AsyncIterator[Any]) -> list[Any]:
 def chat(tasks: Any) -> Pipeline:
     steps = [
         AsyncPythonTask("talk", tasks.talk, returns=["text"]),
-        tasks.measure,
+        PythonTask("measure", tasks.measure, returns=[pickled("seen"), metric("length")]),
         ShellTask("keep", "echo kept > kept.txt", catalog=Catalog(put="kept.txt")),
     ]
     return AsyncPipeline(steps, parameters={"words": 2})
 
 
-def test_decorated_function_stays_callable(tasks: Any) -> None:
-    assert tasks.measure("abc") == ({3}, 3)
-
-
 def test_run_exposes_objects_metrics_files_and_output(chat: Pipeline) -> None:
-    run = chat.submit(run_id="r", tag="late").watch()
-    assert repr(run) == "<Run 'r' SUCCESS>"
+    run = chat.submit(run_id="r", tag="late").wait()
+    assert repr(run) == "<Run 'r' succeeded>"
     assert run["seen"] == {100_000}
     assert run.metrics == {"length": 100_000}
     assert run.files["kept.txt"].read_text() == "kept\n"
@@ -77,7 +74,11 @@ def test_retry_refreshes_the_run(project: Project, tasks: Any) -> None:
     run = caught.value.run
     project.write("go")
     run.retry()
-    assert (run.status, run["name"], run.files["f"].read_text()) == ("SUCCESS", "Derived", "new\n")
+    assert (run.status, run["name"], run.files["f"].read_text()) == (
+        "succeeded",
+        "Derived",
+        "new\n",
+    )
 
 
 def test_results_are_downloaded_from_a_cluster(project: Project, tasks: Any, cluster: str) -> None:
@@ -216,7 +217,7 @@ class TestExecute:
         with pytest.raises(RunFailed):
             pipeline.execute(run_id="r")
         (project / ".go").mkdir()
-        assert repr(pipeline.execute(use_cached="r", run_id="new")) == "<Run 'new' SUCCESS>"
+        assert repr(pipeline.execute(use_cached="r", run_id="new")) == "<Run 'new' succeeded>"
         monkeypatch.setenv("RUNNABLE_RETRY_RUN_ID", "r")
-        assert repr(pipeline.execute()) == "<Run 'r' SUCCESS>"
+        assert repr(pipeline.execute()) == "<Run 'r' succeeded>"
         assert project.read("marks") == "a\n"

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
-import sys
 import warnings
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from dagmar.authoring import locations
 from dagmar.authoring.locations import LOCATION_KEY
+from dagmar.authoring.options import check_options, plain
+from dagmar.client.launch import stop_if_imported
 from dagmar.compat import edges
 from dagmar.compat.steps import Step, as_step
 from dagmar.errors import PipelineError
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from dagmar.client.runs import Run, RunOptions
+    from dagmar.client.runs import Run
+    from dagmar.client.submission import Program, RunOptions
     from dagmar.compat.steps import Body, Duration, Function, Names, Target
 
 
@@ -98,7 +99,7 @@ class Pipeline(locations.Located):
         """Returns the equivalent pipeline file as plain Python values."""
         builder = _DocumentBuilder()
         # The compiler expects the location to be the first entry of a mapping.
-        keys = {LOCATION_KEY: self.line, **_plain({**self._metadata, **self._settings})}
+        keys = {LOCATION_KEY: self.line, **plain({**self._metadata, **self._settings})}
         document = {**locations.with_search_path(keys), **builder.steps(self)}
         if builder.sections:
             document["sections"] = builder.sections
@@ -113,34 +114,33 @@ class Pipeline(locations.Located):
                     f"the pipeline at {self.line} is nested in another one, where `{key}` has no"
                     f" effect; {advice}"
                 )
-        return dict(_plain({**self._metadata, **self._settings}))
+        return dict(plain({**self._metadata, **self._settings}))
 
     def to_yaml(self) -> str:
         """Returns the equivalent pipeline file."""
-        from dagmar.authoring import yaml
-        from dagmar.client import runs
+        from dagmar.client import submission
 
-        return yaml.dump(json.loads(runs.serialize(self)))
+        return submission.to_yaml(self.document())
 
     def compile(self, path: str | PathLike[str]) -> None:
         """Validates the pipeline and writes the compiled graph to a file for `dagmar run`."""
-        from dagmar.client import binary, runs
+        from dagmar.client import submission
 
-        binary.query(["compile", "-", "--output", str(path)], runs.serialize(self))
+        submission.compile(self.document(), path)
 
     def run(self, **options: Unpack[RunOptions]) -> Run:
         """Runs the pipeline and shows its progress. Raises `RunFailed` unless it succeeds."""
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.run(self, options)
+        return submission.run(self._program(options), options)
 
     def submit(self, **options: Unpack[RunOptions]) -> Run:
         """Starts a run in the background and returns immediately."""
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.submit(self, options)
+        return submission.submit(self._program(options), options)
 
     @overload
     def stream(self, **options: Unpack[RunOptions]) -> AsyncIterator[dict[str, Any]]: ...
@@ -158,10 +158,10 @@ class Pipeline(locations.Located):
         With `with_source=True` it yields `(step, event)` pairs, where `step` is a path such as
         `each[0].answer`.
         """
-        _stop_if_imported_by_step()
-        from dagmar.client import runs
+        stop_if_imported()
+        from dagmar.client import submission
 
-        return runs.stream(self, options, with_source)
+        return submission.stream(self._program(options), options, with_source)
 
     def execute(
         self,
@@ -175,7 +175,7 @@ class Pipeline(locations.Located):
 
         If `RUNNABLE_RETRY_RUN_ID` is set, it retries that run instead.
         """
-        _stop_if_imported_by_step()
+        stop_if_imported()
         from dagmar.client import binary, runs
 
         if retried := os.environ.get(binary.RETRY_VARIABLE):
@@ -198,15 +198,12 @@ class Pipeline(locations.Located):
             **_run_options(configuration_file, run_id, tag, parameters_file, options)
         )
 
+    def _program(self, options: RunOptions) -> Program:
+        from dagmar.client import submission
 
-def _stop_if_imported_by_step() -> None:
-    """Keeps a step that imports the program from starting another run.
-
-    This must precede the import of `runs`, whose dependencies would slow down every fork.
-    """
-    runner = sys.modules.get("dagmar.runtime.runner")
-    if runner is not None and runner.IMPORTING:
-        raise runner.StopImport(sys.modules[runner.IMPORTING[-1]])
+        check_options("a run", options, submission.RunOptions)
+        parameters = options.get("parameters") or {}
+        return submission.Program(self.document(), parameters, locations.main_script())
 
 
 def _run_options(
@@ -234,7 +231,7 @@ class _DocumentBuilder:
     def _step(self, step: Step, links: dict[str, Any]) -> dict[str, Any]:
         is_task = step.kind in ("python", "shell", "notebook")
         step_type = {} if is_task else {"type": step.kind}
-        keys = _plain(step._all_keys())
+        keys = plain(step._all_keys())
         if step.kind == "python" and "working_dir" in keys:
             keys = locations.with_search_path(keys)
         return {LOCATION_KEY: step.line, **step_type, **keys, **links, **self._bodies(step)}
@@ -277,16 +274,3 @@ def _without_unset(**keys: Any) -> dict[str, Any]:
         for key, value in keys.items()
         if value is not None and value is not False and value != ""
     }
-
-
-def _plain(value: Any) -> Any:
-    """Converts mappings, tuples, paths and durations to JSON types."""
-    if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
-    if hasattr(value, "__fspath__"):
-        return value.__fspath__()
-    if hasattr(value, "total_seconds"):
-        return f"{round(value.total_seconds() * 1000)}ms"
-    return value

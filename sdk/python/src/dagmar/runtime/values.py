@@ -19,6 +19,7 @@ import operator
 import os
 from _thread import _local
 from collections.abc import Callable, Iterator
+from functools import reduce
 from io import BytesIO
 from typing import Any, BinaryIO, Protocol
 
@@ -42,17 +43,39 @@ _INLINE_BYTES_MAX = 1 << 10
 _VIEW_CHARS_MAX = 80
 _INFINITY = float("inf")
 
+
+def _items(collection: Any) -> list[Any]:
+    """What a map iterates over."""
+    return list(collection.glob("**/*") if isinstance(collection, os.PathLike) else collection)  # type: ignore[attr-defined]
+
+
+def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
+    if len({len(column) for column in columns.values()}) > 1:
+        lengths = ", ".join(f"`{name}` has {len(column)}" for name, column in columns.items())
+        raise ValueError(f"`dg.zip` needs the same number of items in each argument, but {lengths}")
+    return [dict(zip(columns, row)) for row in zip(*columns.values())]
+
+
 #: The operations of an expression, besides `parameter`.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
-    "format": lambda template, *items: template.format(*items),
+    "format": lambda template, names, *items: template.format(
+        *items[len(names) :], **dict(zip(names, items))
+    ),
+    "items": _items,
+    "zip": _zip,
+    "rename": lambda failures, names: [
+        {**it, "item": {names[key]: value for key, value in it["item"].items()}} for it in failures
+    ],
+    "add": lambda *terms: reduce(operator.add, terms),
+    "invert": lambda value: not value if isinstance(value, bool) else ~value,
     "glob": lambda directory, pattern: list(directory.glob(pattern)),
     **{
         name.rstrip("_"): getattr(operator, name)
         for group in (
-            ("getitem", "lt", "le", "eq", "ne", "ge", "gt", "and_", "or_", "not_"),
-            ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "neg"),
+            ("getitem", "lt", "le", "eq", "ne", "ge", "gt", "and_", "or_", "truth"),
+            ("abs", "sub", "mul", "truediv", "floordiv", "mod", "pow", "neg"),
         )
         for name in group
     },
