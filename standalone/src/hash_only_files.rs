@@ -81,16 +81,33 @@ pub struct HashOnlyFiles<'a> {
     /// Contents that steps of the run have written, and will write again.
     produced: HashSet<Digest>,
     visited: HashSet<Digest>,
+    /// The hashes of imported modules, and the modules that snapshots have. The trace of a cache hit
+    /// can name an older version than the run has used.
+    modules: HashSet<Digest>,
+    stored_modules: HashSet<PathBuf>,
     pub omissions: Omissions,
 }
 
 impl<'a> HashOnlyFiles<'a> {
     pub fn new(root: &'a Path, store: &'a BlobStore, external: &'a [PathBuf]) -> Self {
-        let (files, produced, visited, omissions) = Default::default();
-        HashOnlyFiles { root, store, external, files, produced, visited, omissions }
+        let (files, produced, visited, modules, stored_modules, omissions) = Default::default();
+        HashOnlyFiles {
+            root,
+            store,
+            external,
+            files,
+            produced,
+            visited,
+            modules,
+            stored_modules,
+            omissions,
+        }
     }
 
     pub fn add_snapshot(&mut self, snapshot: &Tree) {
+        let stored = snapshot.files().filter(|(_, content)| content.is_available());
+        let modules = stored.filter(|(path, _)| path.extension().is_some_and(|it| it == "py"));
+        self.stored_modules.extend(modules.map(|(path, _)| path.to_owned()));
         for (path, content) in snapshot.files().filter(|(_, content)| !content.is_available()) {
             let (size, path, hash) = (content.size, path.to_owned(), content.hash);
             self.files.insert(HashOnlyFile { size, path, hash });
@@ -126,6 +143,7 @@ impl<'a> HashOnlyFiles<'a> {
             Observation::State(FileState::File { hash, size: size @ 1.., .. }) => (*hash, *size),
             // A trace does not have the size of a module.
             Observation::Module(hash) if *hash != Digest::of(b"") => {
+                self.modules.insert(*hash);
                 (*hash, self.root.join(path).metadata().map_or(0, |metadata| metadata.len()))
             }
             Observation::State(FileState::Credential(_)) => {
@@ -186,6 +204,7 @@ impl<'a> HashOnlyFiles<'a> {
             if taken.contains(hash)
                 || is_stored(*hash)
                 || self.produced.contains(hash)
+                || self.modules.contains(hash) && self.stored_modules.contains(path)
                 || !is_requested && self.is_installed(path)
             {
                 continue;

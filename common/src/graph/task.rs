@@ -378,6 +378,13 @@ pub enum ValueConversion {
 }
 
 impl PythonFunction {
+    /// The module of the function, and its top-level name there. None for a lambda.
+    pub fn module_and_name(&self) -> Option<(&str, &str)> {
+        let path = Some(&*self.path).filter(|path| PythonFunction::is_path(path))?;
+        let (module, name) = path.split_once(':').or(path.rsplit_once('.'))?;
+        Some((module, name.split('.').next()?))
+    }
+
     /// Whether a text is a valid function path: names separated by `.` and at most one `:`.
     pub fn is_path(text: &str) -> bool {
         let (module, function) = match text.split_once(':') {

@@ -24,7 +24,7 @@ const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
 /// In the error about a project that is too large.
 const LARGEST_FILES_SHOWN: usize = 3;
 /// Larger files are not read as text.
-pub const TEXT_BYTES_MAX: u64 = 256 << 10;
+const TEXT_BYTES_MAX: u64 = 256 << 10;
 
 /// Loads the listing of a snapshot. That of a run in place may have files with only a hash, and its
 /// limits are the user's.
@@ -143,7 +143,7 @@ fn time_at(seconds: u64) -> SystemTime {
 }
 
 /// None for content that is binary or large.
-pub fn decode_text(content: Vec<u8>) -> Option<String> {
+fn decode_text(content: Vec<u8>) -> Option<String> {
     let is_text = content.len() as u64 <= TEXT_BYTES_MAX && !content.contains(&0);
     is_text.then(|| String::from_utf8(content).ok())?
 }

@@ -136,15 +136,58 @@ def test_steps_announce_the_values_that_they_read(
     _, calls = python(project, SDK / "src/dagmar/runtime/main.py", mode, target, "", *returns)
     assert {call for call in calls if call.startswith("value")} == expected
     for index, call in enumerate(calls):
-        assert (call == "open parameters.json") == (calls[index - 1] == "ignore")
+        is_unobserved = call == "open parameters.json" or call.startswith("module/")
+        assert is_unobserved == (calls[index - 1] == "ignore")
 
 
+def run_function(project: Project, source: str) -> list[str]:
+    project.write("steps.py", source)
+    return python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "")[1]
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
 def test_project_modules_are_announced_with_their_hash(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+    project: Project, monkeypatch: pytest.MonkeyPatch, has_snapshot: bool
 ) -> None:
     source = "def f(): import colorsys"
-    project.write("steps.py", source)
-    monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
-    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "")
+    if has_snapshot:
+        monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
     digest = sha256(source.encode()).hexdigest()
-    assert calls == ["ignore", f"module/{digest}{project / 'steps.py'}"]
+    assert run_function(project, source) == ["ignore", f"module/{digest}{project / 'steps.py'}"]
+
+
+@pytest.mark.parametrize(
+    ("body", "reads"),
+    [("pass", False), ("inspect.getsource(f)", True), ("traceback.format_stack()", True)],
+)
+def test_the_text_of_a_module_is_read_from_its_file_except_for_a_warning(
+    project: Project, body: str, reads: bool
+) -> None:
+    source = f"""
+        import inspect, sys, traceback, warnings
+        def f():
+            assert "def f" in warnings.formatwarning("", UserWarning, __file__, 3)
+            paths = []
+            sys.addaudithook(lambda event, args: event == "open" and paths.append(args[0]))
+            {body}
+            assert (__file__ in paths) == {reads}
+    """
+    run_function(project, source)
+
+
+def test_an_item_announces_its_report_and_its_own_files(project: Project) -> None:
+    source = """
+        import os
+        from dagmar.runtime import catalog, tracing
+        def f():
+            catalog.get("before", "")
+            os.environ["DAGMAR_SCRATCH"] = "/scratch"
+            tracing.begin_item("/report")
+            del os.environ["DAGMAR_SCRATCH"]
+            catalog.get("model.bin", "")
+            tracing.called(f)
+            tracing.called(f)
+            tracing.end_item()
+    """
+    expected = ["begin/report", "own/scratch", "artifacts/model.bin", "called/f", "end"]
+    assert run_function(project, source)[2:] == expected

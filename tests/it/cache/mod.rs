@@ -5,5 +5,6 @@ pub mod hits;
 pub mod inputs;
 pub mod ordinary_projects;
 pub mod policies;
+pub mod python_edits;
 pub mod random_edits;
 pub mod use_cached;

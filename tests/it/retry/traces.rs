@@ -157,6 +157,38 @@ steps:
 }
 
 #[test]
+fn a_task_keeps_its_result_if_only_its_options_or_other_tasks_change() {
+    let pipeline = "
+steps:
+  load: {command_type: python, command: 'flow:load', trace: true}
+  fit: {command_type: python, command: 'flow:fit', trace: true}
+  plot: {command_type: python, command: 'flow:plot'}
+";
+    let flow = "
+from dagmar import task
+@task(retry=1)
+def load(): print('load')
+@task
+def fit(): print('fit')
+@task(retry=1)
+def plot(): print('plot')
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        project.write("flow.py", flow);
+        dagmar("run", 0);
+        let edited = flow.replace("'fit'", "'fitted'").replace("=1", "=2").replace('\'', "\"");
+        project.write("flow.py", &edited);
+        let expected = [
+            "changed: flow.py",
+            "load keeps its result",
+            "fit runs: source of fit in flow.py changed",
+            "plot keeps its result",
+        ];
+        assert_eq!(plan(dagmar, ""), expected);
+    });
+}
+
+#[test]
 fn a_traced_function_depends_only_on_its_arguments() {
     let pipeline = "
 parameters: {rows: 1, rate: 1}

@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &str)] = &[
 const OWNERS: &[(&str, &str)] = &[
     ("raft protobuf", "coordinator/replica"),
     ("serde-saphyr", "common/compiler"),
+    ("ruff_python_ast ruff_python_parser", "common/fingerprint"),
     ("redb", "coordinator"),
     ("bollard", "worker common/integrations"),
     ("git2", "common/submission"),

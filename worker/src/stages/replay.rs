@@ -152,7 +152,7 @@ impl Workspaces {
                 .iter()
                 .filter(|it| !matches!(it.observed, Observation::State(FileState::Credential(_))));
             // The paths come from a submitter, and may name files that only this process can read.
-            run_as::impersonate(|| Comparison::of(inputs, &view, None))
+            run_as::impersonate(|| Comparison::with_code(inputs, &trace.code, &view, None))
         };
         let mut comparison = compare(&trace.inputs);
         if let Some(blob) = trace.shared_inputs {

@@ -16,6 +16,14 @@
 //! | `value/NAME` | the step has looked up this parameter |
 //! | `values` | the step has seen all parameters |
 //! | `module/SHA256/PATH` | the step has imported this source from the absolute `PATH` |
+//! | `called/NAME` | the step has called the task or pipeline that was defined with this name |
+//! | `artifacts/PATTERN` | the step has asked its worker for these artifacts |
+//! | `begin/PATH` | an item begins, whose report goes to the absolute `PATH` instead of `REPORT` |
+//! | `own/PATH` | nothing at or below the absolute `PATH` is an input of later items |
+//! | `end` | the item has ended; its report is written before the lookup returns |
+//!
+//! A resident process serves one item after another. The report of an item has its own writes, and
+//! everything else that the process has done so far (decision 0071).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,7 +38,7 @@ mod tracee;
 mod tracer;
 
 use std::ffi::OsString;
-use std::path::Path;
+
 use std::process::ExitCode;
 
 pub use observe::{Layout, Observed, observe};
@@ -44,14 +52,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         eprintln!("`{ARGUMENT}` is for internal use and needs a report file and a command");
         return ExitCode::from(2);
     };
-    match tracer::run(&program, &arguments.collect::<Vec<_>>()) {
-        Ok((report, status)) => {
-            // The step's result is still valid. Without a report it is only not cached.
-            if let Err(error) = report.write(Path::new(&report_path)) {
-                eprintln!("dagmar: cannot write the step's trace: {error}");
-            }
-            tracer::exit_like(status)
-        }
+    match tracer::run(report_path.into(), &program, &arguments.collect::<Vec<_>>()) {
+        Ok(status) => tracer::exit_like(status),
         Err(error) => {
             eprintln!("dagmar: cannot start `{}`: {error}", program.display());
             ExitCode::from(tracer::CANNOT_EXECUTE)

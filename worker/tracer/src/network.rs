@@ -119,11 +119,12 @@ impl Network {
             && ["net/tcp", "net/tcp6", "net/udp", "net/udp6"].into_iter().any(has_own_socket)
     }
 
-    pub fn finish(mut self) -> BTreeSet<String> {
+    pub fn connections(&self) -> BTreeSet<String> {
+        let mut connections = self.connections.clone();
         if self.has_accepted && !self.has_connected_to_itself {
-            self.connections.insert("an incoming connection".to_owned());
+            connections.insert("an incoming connection".to_owned());
         }
-        self.connections
+        connections
     }
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
     BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, Observation, TracedPath,
@@ -44,6 +45,12 @@ pub struct Observed {
     /// The parameters that the step has announced.
     pub values: BTreeSet<String>,
     pub saw_all_values: bool,
+    /// The patterns of artifacts that it has announced.
+    pub artifacts: BTreeSet<String>,
+    /// The tasks and pipelines that it has called.
+    pub called: BTreeSet<String>,
+    /// When its process started, which may have served other attempts before.
+    pub started_at: Option<WallTime>,
     /// The private files that the step has opened for reading, such as `$DAGMAR_PARAMETERS`.
     pub private_reads: Vec<PathBuf>,
 }
@@ -65,10 +72,17 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         doubts: report.gap.into_iter().map(Doubt::NotTraced).collect(),
         values: report.values,
         saw_all_values: report.saw_all_values,
+        artifacts: report.artifacts,
+        called: report.called,
+        started_at: report.started_at,
         ..Observed::default()
     };
     let mut accesses = BTreeMap::new();
-    for (path, access) in report.accesses {
+    for (path, mut access) in report.accesses {
+        // Any other module is a file like all others.
+        if !path.as_path().starts_with(&layout.project) && access.module.take().is_some() {
+            access.seen = Seen::Content;
+        }
         if layout.is_private(path.as_path()) {
             observed
                 .private_reads

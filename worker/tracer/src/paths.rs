@@ -3,13 +3,15 @@
 //! An operation is recorded before the kernel performs it, so it may still fail. Comparing the path
 //! before and after the step reveals that.
 
-use std::collections::HashMap;
+use std::cell::LazyCell;
+use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{ListingFilter, TracedPath, list_directory};
 use dagmar_storage::tree::LINKS_MAX;
 use dagmar_storage::{hash, regular_file};
@@ -140,8 +142,19 @@ impl Paths {
             self.unread.remove(path.as_os_str());
         }
         let access = self.access(path);
-        if !access.is_owned() {
+        if access.is_owned() {
+            access.is_read_back |= seen == Seen::Content;
+        } else {
             access.seen = access.seen.max(seen);
+        }
+    }
+
+    pub fn import(&mut self, path: &Path, source: Option<Digest>) {
+        let access = self.access(path);
+        if access.is_owned() {
+            access.is_read_back = true;
+        } else {
+            access.module = source;
         }
     }
 
@@ -310,13 +323,58 @@ impl Paths {
         access
     }
 
-    pub fn finish(self) -> Vec<(TracedPath, Access)> {
-        let used = self.accesses.into_iter().filter(|(_, access)| access.is_used());
-        let finish = |(path, access): (OsString, Access)| {
+    pub fn accesses(&self) -> Vec<(TracedPath, Access)> {
+        let used = self.accesses.iter().filter(|(_, access)| access.is_used());
+        let complete = |(path, access): (&OsString, &Access)| {
             let after = access.is_mutated().then(|| Found::at(path.as_ref()));
-            (TracedPath::new(path), Access { after, ..access })
+            (TracedPath::new(path), Access { after, ..access.clone() })
         };
-        used.map(finish).collect()
+        used.map(complete).collect()
+    }
+
+    /// Keeps what can affect the later items of a resident process, and forgets the rest, so that
+    /// reports do not grow with the number of items. `own` belongs to the item that has ended.
+    pub fn end_item(&mut self, thread: Tracee, own: &[PathBuf]) {
+        self.unread.clear();
+        self.probes.clear();
+        let own: Vec<PathBuf> =
+            own.iter().filter_map(|path| self.resolve(thread, "/".as_ref(), path, true)).collect();
+        let above: HashSet<&OsStr> =
+            own.iter().flat_map(|path| path.ancestors()).map(Path::as_os_str).collect();
+        let own: HashSet<&OsStr> = own.iter().map(|path| path.as_os_str()).collect();
+        let written = LazyCell::new(|| thread.files_open_for_writing());
+        self.accesses.retain(|path, access| {
+            let is_own = Path::new(path).ancestors().any(|it| own.contains(it.as_os_str()))
+                || above.contains(&**path) && access.listing.is_none();
+            if is_own || !access.is_used() {
+                return false;
+            }
+            if access.is_mutated() {
+                let path = Path::new(path);
+                *access = inherit(access, Found::at(path), || written.contains(path));
+            }
+            access.is_used()
+        });
+    }
+}
+
+/// What later items inherit from one that may have changed a path, and has left it as `now`.
+fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) -> Access {
+    let (is_file, was_absent) = (matches!(now, Found::File { .. }), access.before == Found::Absent);
+    let was_read = access.seen == Seen::Content || access.module.is_some();
+    if was_read && !was_absent || access.listing.is_some() && now == Found::Directory {
+        // If the path has changed, the process holds something that no later run will find there.
+        let Access { seen, module, .. } = *access;
+        let before = if access.listing.is_some() { now } else { access.before.clone() };
+        Access { seen, module, listing: access.listing.clone(), ..Access::new(before) }
+    } else if is_file && is_still_open() {
+        // The tracer does not see writes to a descriptor.
+        Access { is_updated: true, ..Access::new(now) }
+    } else if is_file && access.is_read_back && access.seen > Seen::Nothing {
+        // Such as a download: the process would have used any file that it had found there.
+        Access { seen: Seen::Content, ..Access::new(now) }
+    } else {
+        Access::new(now)
     }
 }
 

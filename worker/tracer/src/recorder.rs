@@ -5,8 +5,10 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use dagmar_common::ids::Digest;
+use dagmar_common::time::WallTime;
 use dagmar_storage::trace::{ListingFilter, TracedPath};
 use libc::c_int;
 
@@ -19,8 +21,11 @@ use crate::tracee::Tracee;
 
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
 
-#[derive(Default)]
 pub struct Recorder {
+    /// None between two items.
+    report_path: Option<PathBuf>,
+    /// The files and directories that belong to the current item alone.
+    own: Vec<PathBuf>,
     paths: Paths,
     network: Network,
     hints: HashMap<Tracee, Hint>,
@@ -43,6 +48,21 @@ struct Stop {
 }
 
 impl Recorder {
+    pub fn new(report_path: PathBuf) -> Recorder {
+        let micros = UNIX_EPOCH.elapsed().ok().and_then(|it| it.as_micros().try_into().ok());
+        let report = Report { started_at: micros.map(WallTime), ..Report::default() };
+        let (own, paths, network, hints) = Default::default();
+        Recorder {
+            report_path: Some(report_path),
+            own,
+            paths,
+            network,
+            hints,
+            report,
+            has_seen_call: false,
+        }
+    }
+
     pub fn on_call(&mut self, thread: Tracee) {
         self.has_seen_call = true;
         let recorded = thread.system_call().and_then(|call| {
@@ -76,11 +96,18 @@ impl Recorder {
         self.report.gap.get_or_insert(reason);
     }
 
-    pub fn finish(mut self) -> Report {
+    /// Writes the report of the command, or of its current item. The tracer runs as the step's user,
+    /// so a path from the step leads nowhere that the step could not write itself.
+    pub fn write_report(&mut self) {
+        let Some(path) = self.report_path.take() else { return };
         if !self.has_seen_call {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
-        Report { accesses: self.paths.finish(), connections: self.network.finish(), ..self.report }
+        let (accesses, connections) = (self.paths.accesses(), self.network.connections());
+        // The step's result is still valid. Without a report it is only not cached.
+        if let Err(error) = (Report { accesses, connections, ..self.report.clone() }).write(&path) {
+            eprintln!("dagmar: cannot write the step's trace: {error}");
+        }
     }
 
     fn check(&mut self, result: io::Result<()>) {
@@ -175,26 +202,35 @@ impl Recorder {
     }
 
     fn announce(&mut self, thread: Tracee, announcement: &[u8]) {
-        if let Some(name) = announcement.strip_prefix(b"value/") {
-            self.report.values.insert(String::from_utf8_lossy(name).into_owned());
-        } else if let Some(module) = announcement.strip_prefix(b"module/") {
-            let (hash, path) = module.split_at(module.len().min(64));
-            let path =
-                self.paths.resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
-            let hash = str::from_utf8(hash).ok().and_then(Digest::from_hex);
-            let access = path.map(|path| self.paths.access(&path));
-            if let Some(access) = access.filter(|access| !access.is_owned()) {
-                access.module = hash;
+        let slash = announcement.iter().position(|byte| *byte == b'/');
+        let (subject, rest) = announcement.split_at(slash.unwrap_or(announcement.len()));
+        let argument = rest.get(1..).unwrap_or_default();
+        let text = || String::from_utf8_lossy(argument).into_owned();
+        let mut hint = |hint| _ = self.hints.insert(thread, hint);
+        match subject {
+            b"ignore" => hint(Hint::IgnoreNextCall),
+            b"packages" => hint(Hint::FilterNextListing(ListingFilter::PackageMetadata)),
+            b"path-files" => hint(Hint::FilterNextListing(ListingFilter::PathFiles)),
+            b"value" => _ = self.report.values.insert(text()),
+            b"values" => self.report.saw_all_values = true,
+            b"called" => _ = self.report.called.insert(text()),
+            b"artifacts" => _ = self.report.artifacts.insert(text()),
+            b"module" => self.import(thread, argument),
+            b"begin" => self.report_path = Some(OsStr::from_bytes(rest).into()),
+            b"own" => self.own.push(OsStr::from_bytes(rest).into()),
+            b"end" => {
+                self.write_report();
+                self.paths.end_item(thread, &std::mem::take(&mut self.own));
             }
-        } else {
-            let mut filter = |it| _ = self.hints.insert(thread, Hint::FilterNextListing(it));
-            match announcement {
-                b"ignore" => _ = self.hints.insert(thread, Hint::IgnoreNextCall),
-                b"packages" => filter(ListingFilter::PackageMetadata),
-                b"path-files" => filter(ListingFilter::PathFiles),
-                b"values" => self.report.saw_all_values = true,
-                _ => {}
-            }
+            _ => {}
+        }
+    }
+
+    fn import(&mut self, thread: Tracee, hash_and_path: &[u8]) {
+        let (hash, path) = hash_and_path.split_at(hash_and_path.len().min(64));
+        let path = self.paths.resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
+        if let Some(path) = path {
+            self.paths.import(&path, str::from_utf8(hash).ok().and_then(Digest::from_hex));
         }
     }
 

@@ -12,6 +12,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::ids::Digest;
+use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
@@ -20,8 +21,10 @@ const VERSION: u16 = 1;
 /// About a million paths. A step can forge its report, which the worker holds in memory.
 const REPORT_BYTES_MAX: u64 = 256 << 20;
 
-#[derive(Debug, Default, Encode, Decode)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Report {
+    /// When the process started.
+    pub started_at: Option<WallTime>,
     /// With absolute paths.
     pub accesses: Vec<(TracedPath, Access)>,
     pub connections: BTreeSet<String>,
@@ -29,6 +32,8 @@ pub struct Report {
     pub sockets: BTreeSet<TracedPath>,
     pub values: BTreeSet<String>,
     pub saw_all_values: bool,
+    pub artifacts: BTreeSet<String>,
+    pub called: BTreeSet<String>,
     /// Why some calls were not observed.
     pub gap: Option<String>,
 }
@@ -47,6 +52,8 @@ pub struct Access {
     /// The step has created the path, or discarded its content.
     pub is_replaced: bool,
     pub is_removed: bool,
+    /// The step has read what it had written itself.
+    pub is_read_back: bool,
     /// What the step left, if it may have changed the path.
     pub after: Option<Found>,
     /// The entries at the time of the first listing.
@@ -94,6 +101,7 @@ impl Access {
             is_updated: false,
             is_replaced: false,
             is_removed: false,
+            is_read_back: false,
             after: None,
             listing: None,
             module: None,

@@ -1,7 +1,9 @@
 //! A traced thread: ptrace requests, its memory, and its files in /proc.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -143,6 +145,13 @@ impl Tracee {
     pub fn descriptor(self, descriptor: c_int) -> io::Result<PathBuf> {
         let name = if descriptor == libc::AT_FDCWD { "cwd" } else { &format!("fd/{descriptor}") };
         fs::read_link(self.proc_path(name))
+    }
+
+    pub fn files_open_for_writing(self) -> HashSet<PathBuf> {
+        let links = fs::read_dir(self.proc_path("fd")).into_iter().flatten().flatten();
+        // The permissions of such a link are the mode of its descriptor.
+        let writable = links.filter(|it| it.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
+        writable.filter_map(|link| fs::read_link(link.path()).ok()).collect()
     }
 
     /// Whether nothing has been read from a descriptor yet.

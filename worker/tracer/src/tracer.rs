@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, PipeReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use crate::filter;
 use crate::recorder::Recorder;
-use crate::report::Report;
+
 use crate::tracee::Tracee;
 
 /// The exit codes of a shell for these cases.
@@ -30,7 +31,7 @@ const TICK_US: u64 = 25_000;
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
 
 /// Runs a command to its end. If it cannot be traced, it still runs, and the report says so.
-pub fn run(program: &OsStr, arguments: &[OsString]) -> io::Result<(Report, ExitStatus)> {
+pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Result<ExitStatus> {
     let (attached, mut notify) = io::pipe()?;
     // SAFETY: this process has one thread, so the child can do anything.
     let child = match unsafe { libc::fork() } {
@@ -42,14 +43,15 @@ pub fn run(program: &OsStr, arguments: &[OsString]) -> io::Result<(Report, ExitS
         pid => Tracee(pid),
     };
     GROUP_SIGNALS.into_iter().chain([libc::SIGALRM]).for_each(catch);
-    let mut recorder = Recorder::default();
+    let mut recorder = Recorder::new(report);
     match child.seize() {
         Ok(()) => notify.write_all(&[1])?,
         Err(error) => recorder.note_gap(format!("ptrace is not available: {error}")),
     }
     drop(notify);
     let status = follow(child, &mut recorder)?;
-    Ok((recorder.finish(), status))
+    recorder.write_report();
+    Ok(status)
 }
 
 fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) -> ! {

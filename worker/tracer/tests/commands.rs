@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::env;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, ExitCode, Output};
+use std::io::{Read, Write};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitCode, Output, Stdio};
 
 use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
 use dagmar_tracer::{Layout, Observed, observe};
 use libtest_mimic::{Arguments, Trial};
+use tempfile::TempDir;
 
 /// A name, a script that prepares the project, the step, and what is observed in the project.
 const CASES: &[(&str, &str, &str, &str)] = &[
@@ -73,6 +75,80 @@ const CONNECTIONS: &[(&str, &str, &[&str])] = &[
     ("absent_path", "socket(AF_UNIX).connect_ex('s')", &[]),
 ];
 
+/// A name, a script that prepares the project, the Python code of a resident process before its
+/// first item and in each item, and what is observed for each item.
+const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
+    (
+        "items_inherit_reads",
+        "touch a b c; mkdir d",
+        &["read('a')", "read('b'); os.listdir('d'); os.access('x', 0)", "read('c')"],
+        &["a: file, b: file, d: [], x: absent", "a: file, b: file, c: file, d: [], x: absent"],
+    ),
+    (
+        "items_inherit_no_writes",
+        "",
+        &["", "os.makedirs('d'); write('d/a'); read('d/a')", "write('d/b')"],
+        &["wrote d, wrote d/a", "wrote d/b"],
+    ),
+    ("item_reads_an_earlier_write", "", &["", "write('a')", "read('a')"], &["wrote a", "a: file"]),
+    (
+        "items_inherit_a_download",
+        "",
+        &["os.access('a', 0) or write('a'); read('a')", "", ""],
+        &["a: absent or own, wrote a", "a: file"],
+    ),
+    (
+        "item_replaces_an_earlier_input",
+        "touch a",
+        &["read('a')", "write('a')", ""],
+        &["a: file, wrote a, modified a", "a changed while the step ran"],
+    ),
+    (
+        "input_changes_between_items",
+        "touch a",
+        &["read('a')", "", "announce('ignore'); write('a')", ""],
+        &["a: file", "a changed while the step ran", "a changed while the step ran"],
+    ),
+    (
+        "item_writes_to_an_open_file",
+        "",
+        &["log = open('a', 'wb', 0)", "log.write(b'1')", "log.write(b'2')"],
+        &["wrote a", "wrote a, modified a"],
+    ),
+    (
+        "items_inherit_no_own_files",
+        "mkdir -p in/1; touch in/1/a; ln -s in l",
+        &["", "announce(f'own{os.getcwd()}/l/1'); os.stat('in'); read('in/1/a')", ""],
+        &["in: directory, in/1/a: file", "l: link"],
+    ),
+    (
+        "items_inherit_modules",
+        "touch m.py",
+        &["announce(f'module/{64 * \"0\"}{os.getcwd()}/m.py')", "", ""],
+        &["m.py: module", "m.py: module"],
+    ),
+    (
+        "process_dies_in_an_item",
+        "touch a",
+        &["", "read('a')", "write('b'); os.kill(os.getpid(), 9)"],
+        &["a: file", "a: file, wrote b"],
+    ),
+];
+
+/// Runs its arguments as code. Like a worker, the test looks at each item before the next begins.
+const RESIDENT: &str = "
+import os, sys
+def announce(text): os.access('/dev/null/dagmar/' + text, os.F_OK)
+def read(path): open(path).close()
+def write(path): open(path, 'w').write('written')
+exec(sys.argv[1])
+for index, item in enumerate(sys.argv[2:]):
+    announce(f'begin{os.getcwd()}/../{index}')
+    exec(item)
+    announce('end')
+    print(flush=True)
+    input()";
+
 fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == dagmar_tracer::ARGUMENT) {
@@ -91,13 +167,23 @@ fn main() -> ExitCode {
             assert_eq!(observed.connections, *expected);
         })
     });
+    let residents = RESIDENTS.iter().map(|(name, setup, code, expected)| {
+        test(name, move || {
+            assert_eq!(Vec::from_iter(serve(setup, code).iter().map(summary)), *expected)
+        })
+    });
     let others = [
+        test(
+            "items_inherit_announcements_and_connections",
+            items_inherit_announcements_and_connections,
+        ),
+        test("the_command_gets_descriptors_and_signals", the_command_gets_descriptors_and_signals),
         test("the_exit_status_is_that_of_the_command", the_exit_status_is_that_of_the_command),
         test("signals_disturb_no_call", signals_disturb_no_call),
         test("announcements_are_recorded", announcements_are_recorded),
         test("a_process_that_lingers_is_ended", a_process_that_lingers_is_ended),
     ];
-    let tests = files.chain(network).chain(others).collect();
+    let tests = files.chain(network).chain(residents).chain(others).collect();
     libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
 }
 
@@ -131,6 +217,30 @@ os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
     assert_eq!(Vec::from_iter(observed.values), ["n"]);
 }
 
+fn items_inherit_announcements_and_connections() {
+    let first = "import socket; socket.socket().connect_ex(('127.0.0.1', 1))
+for it in ['value/n', 'called/fit', 'artifacts/a/*']: announce(it)
+read('own/parameters')";
+    let first = format!("{first}; announce(f'own{{os.getcwd()}}/own')");
+    let items = serve("mkdir own; touch own/parameters", &["", &first, ""]);
+    assert_eq!(items[0].private_reads.len(), 1);
+    let Observed { connections, values, called, artifacts, private_reads, started_at, .. } =
+        &items[1];
+    assert_eq!(*connections, ["127.0.0.1:1"]);
+    assert_eq!(Vec::from_iter(values.iter().chain(called).chain(artifacts)), ["n", "fit", "a/*"]);
+    assert!(private_reads.is_empty());
+    assert_eq!(*started_at, Some(items[0].started_at.unwrap()));
+}
+
+fn the_command_gets_descriptors_and_signals() {
+    let step = "trap 'echo got >&3; exit 7' TERM; kill -TERM 0";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "exec \"$@\" 3>&1 >/dev/null", "sh"]).arg(env::current_exe().unwrap());
+    shell.args([dagmar_tracer::ARGUMENT, "/dev/null", "sh", "-c", step]).process_group(0);
+    let output = shell.output().unwrap();
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(7), &b"got\n"[..]));
+}
+
 /// `output` returns only when no process holds the pipes any more.
 fn a_process_that_lingers_is_ended() {
     assert!(trace("", &["sh", "-c", "sleep 100000 &"]).1.status.success());
@@ -150,20 +260,60 @@ fn python(program: &str) -> (Observed, Output) {
 }
 
 fn trace(setup: &str, command: &[&str]) -> (Observed, Output) {
-    let temp = tempfile::tempdir().unwrap();
-    let root = temp.path().canonicalize().unwrap();
-    let (project, report) = (root.join("project"), root.join("report"));
-    std::fs::create_dir(&project).unwrap();
-    assert!(
-        Command::new("sh").args(["-ec", setup]).current_dir(&project).status().unwrap().success()
-    );
-    let mut tracer = Command::new(env::current_exe().unwrap());
-    tracer.arg(dagmar_tracer::ARGUMENT).arg(&report).args(command).current_dir(&project);
-    // A shim in PATH would search the project for its settings.
-    let output =
-        tracer.env("PATH", format!("/usr/bin:/bin:{}", env::var("PATH").unwrap())).output();
-    let layout = Layout { private: vec![project.join("own")], project, ..Layout::default() };
-    (observe(&report, &layout, &FileHashes::default()), output.unwrap())
+    let project = Project::new(setup);
+    let output = project.tracer(command).output().unwrap();
+    (project.observe("report"), output)
+}
+
+fn serve(setup: &str, code: &[&str]) -> Vec<Observed> {
+    let project = Project::new(setup);
+    let mut tracer = project.tracer(&[&["python3", "-Ic", RESIDENT], code].concat());
+    let mut process = tracer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut stdin, mut stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+    let observe = |index: usize| {
+        let is_alive = stdout.read(&mut [0]).unwrap() > 0;
+        let observed = project.observe(&index.to_string());
+        if is_alive {
+            stdin.write_all(b"\n").unwrap();
+        }
+        observed
+    };
+    let items = (0..code.len() - 1).map(observe).collect();
+    process.wait().unwrap();
+    assert!(!project.layout.project.with_file_name("report").exists());
+    items
+}
+
+/// Reports are written next to it.
+struct Project {
+    layout: Layout,
+    _temp: TempDir,
+}
+
+impl Project {
+    fn new(setup: &str) -> Project {
+        let temp = tempfile::tempdir().unwrap();
+        let project = temp.path().canonicalize().unwrap().join("project");
+        std::fs::create_dir(&project).unwrap();
+        let status = Command::new("sh").args(["-ec", setup]).current_dir(&project).status();
+        assert!(status.unwrap().success());
+        let layout = Layout { private: vec![project.join("own")], project, ..Layout::default() };
+        Project { layout, _temp: temp }
+    }
+
+    fn tracer(&self, command: &[&str]) -> Command {
+        let (project, mut tracer) =
+            (&self.layout.project, Command::new(env::current_exe().unwrap()));
+        tracer.arg(dagmar_tracer::ARGUMENT).arg(project.with_file_name("report")).args(command);
+        // A shim in PATH would search the project for its settings.
+        tracer.env("PATH", format!("/usr/bin:/bin:{}", env::var("PATH").unwrap()));
+        tracer.current_dir(project);
+        tracer
+    }
+
+    fn observe(&self, report: &str) -> Observed {
+        observe(&self.layout.project.with_file_name(report), &self.layout, &FileHashes::default())
+    }
 }
 
 fn summary(observed: &Observed) -> String {

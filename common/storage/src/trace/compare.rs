@@ -1,10 +1,11 @@
 //! Whether the observations of a trace still hold.
 
+use std::cell::OnceCell;
 use std::fmt;
 
 use dagmar_common::ids::Digest;
 
-use super::{EntryName, FileState, Input, Listing, Observation, Salt, TracedPath};
+use super::{EntryName, FileState, Input, Listing, Observation, Salt, TracedCode, TracedPath};
 
 /// A comparison stops after this many changes.
 const CHANGES_MAX: usize = 20;
@@ -21,6 +22,11 @@ pub trait FileView {
     fn module(&self, path: &TracedPath) -> Option<FileState> {
         self.state(path)
     }
+
+    /// The content of a module, preferably the one with this hash. It need not be verified.
+    fn source(&self, _path: &TracedPath, _hash: Digest) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +35,8 @@ pub enum Change {
     /// The step looked for this path in vain, or listed its directory.
     Added(TracedPath),
     Removed(TracedPath),
+    /// The task or pipeline with this name differs in a module.
+    Redefined(TracedPath, String),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,9 +54,26 @@ impl Comparison {
         view: &dyn FileView,
         salt: Option<&Salt>,
     ) -> Comparison {
-        let mut comparison = Comparison::default();
+        Comparison::with_code(inputs, &TracedCode::default(), view, salt)
+    }
+
+    /// The same for inputs among which modules count by their fingerprints in `code`.
+    pub fn with_code<'a>(
+        inputs: impl IntoIterator<Item = &'a Input>,
+        code: &TracedCode,
+        view: &dyn FileView,
+        salt: Option<&Salt>,
+    ) -> Comparison {
+        let (mut comparison, current) = (Comparison::default(), OnceCell::new());
         for input in inputs {
-            match input.changes(view, salt) {
+            // Nothing is parsed unless the bytes of a module differ.
+            let refine = |changes: Vec<Change>| match (&input.observed, &changes[..]) {
+                (Observation::Module(_), [Change::Modified(path)]) => code
+                    .changes(path, || current.get_or_init(|| code.current(view)))
+                    .unwrap_or(changes),
+                _ => changes,
+            };
+            match input.changes(view, salt).map(refine) {
                 Some(changes) => comparison.add(changes),
                 None => _ = comparison.unknown.get_or_insert_with(|| input.path.clone()),
             }
@@ -146,7 +171,10 @@ impl Listing {
 impl Change {
     pub fn path(&self) -> &TracedPath {
         match self {
-            Change::Modified(path) | Change::Added(path) | Change::Removed(path) => path,
+            Change::Modified(path)
+            | Change::Added(path)
+            | Change::Removed(path)
+            | Change::Redefined(path, _) => path,
         }
     }
 }
@@ -157,6 +185,7 @@ impl fmt::Display for Change {
             Change::Modified(path) => write!(f, "{path} changed"),
             Change::Added(path) => write!(f, "{path} was added"),
             Change::Removed(path) => write!(f, "{path} was removed"),
+            Change::Redefined(path, name) => write!(f, "source of {name} in {path} changed"),
         }
     }
 }

@@ -11,12 +11,13 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use dagmar_common::ids::Digest;
+use dagmar_fingerprint::SOURCE_BYTES_MAX;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, statat};
 
 use super::{EntryName, FileState, FileView, TracedPath};
 use crate::hash;
 use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
-use crate::regular_file::{FLAGS, checked, open_outside_proc};
+use crate::regular_file::{FLAGS, checked, open_outside_proc, read};
 
 /// A smaller file is hashed faster than its record is loaded by a later process.
 const PERSISTED_BYTES_MIN: u64 = 16 << 10;
@@ -154,6 +155,11 @@ impl FileView for LiveFiles<'_> {
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
         list_directory(&self.project.join(path.as_path())).ok()
+    }
+
+    fn source(&self, path: &TracedPath, _: Digest) -> Option<Vec<u8>> {
+        let file = open_outside_proc(&self.project.join(path.as_path()), FLAGS).ok()?;
+        read(checked(file.into()).ok()?, SOURCE_BYTES_MAX).ok()
     }
 }
 

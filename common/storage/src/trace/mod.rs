@@ -1,8 +1,9 @@
 //! Traces: what a step was given, what it read and what it wrote (decision 0059).
 //!
 //! A trace is a blob, which the outcome of its attempt names. The cache, `retry`, `--dry-run` and
-//! `reproduce` all decide with [`Comparison::of`] whether it still holds.
+//! `reproduce` all decide with [`Comparison::with_code`] whether it still holds.
 
+mod code;
 mod compare;
 mod key;
 mod live_files;
@@ -14,6 +15,7 @@ mod tests;
 use std::fmt;
 
 use bincode::{Decode, Encode};
+pub use code::{TracedCode, stored_source};
 pub use compare::{Change, Comparison, FileView};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
@@ -22,6 +24,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
+pub use dagmar_fingerprint::EntryPoints;
 pub use key::{KeyPart, Salt, StepKey};
 pub use live_files::{FileHashes, LiveFiles, list_directory};
 pub use path::{EntryName, TracedPath};
@@ -43,6 +46,8 @@ pub struct Trace {
     pub inputs: Vec<Input>,
     /// A blob of [`SharedInputs`]: inputs outside the project that other attempts have, too.
     pub shared_inputs: Option<Digest>,
+    /// Which edits of the modules among the inputs cannot affect the step.
+    pub code: TracedCode,
     /// Sorted by path.
     pub writes: Vec<Write>,
     /// The tree with the stored contents of the files that the step wrote in the project.
@@ -152,6 +157,8 @@ pub enum Doubt {
 pub struct TracedResult {
     /// The outputs of the attempt, without its trace and its cache status.
     pub outputs: Vec<OutputValue>,
+    /// The names in the step's `returns`, which another call of its function may not have.
+    pub returns: Vec<String>,
     /// A blob with the attempt's stdout and stderr.
     pub log: Option<Digest>,
 }

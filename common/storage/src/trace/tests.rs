@@ -41,6 +41,37 @@ fn files_count_by_content() {
 }
 
 #[test]
+fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
+    let flow = "import dagmar\nA = 1\n@dagmar.task\ndef own(): 2\n@dagmar.task\ndef other(): 3";
+    let imported = ("flow.py", Observation::Module(Digest::of(flow.as_bytes())));
+    let compare = |inputs: &[(&str, Observation)], [from, to]: [&str; 2]| {
+        let input = |(path, observed): &(&str, Observation)| Input {
+            path: TracedPath::new(path),
+            observed: observed.clone(),
+        };
+        let inputs = Vec::from_iter(inputs.iter().map(input));
+        let (project, hashes) =
+            (project(&[("flow.py", flow), ("plugin.py", "other()")]), FileHashes::default());
+        let view = LiveFiles { project: project.path(), hashes: &hashes };
+        let entry = EntryPoints { function: Some("own".to_owned()), ..EntryPoints::default() };
+        let code = TracedCode::of(entry, &inputs, &view, |_| false);
+        fs::write(project.path().join("flow.py"), flow.replace(from, to)).unwrap();
+        let changes = Comparison::with_code(&inputs, &code, &view, None).changes;
+        Vec::from_iter(changes.iter().map(Change::to_string)).join(", ")
+    };
+    let edits = [["3", "4"], ["2", "4"], ["1", "4"], ["3", "("]];
+    assert_eq!(
+        edits.map(|edit| compare(std::slice::from_ref(&imported), edit)),
+        ["", "source of own in flow.py changed", "flow.py changed", "flow.py changed"]
+    );
+    // The step has imported the snapshot's version, and read the edited one.
+    let read = ("flow.py", Observation::State(file(&flow.replace('3', "4"))));
+    assert_eq!(compare(&[read, imported.clone()], ["3", "4"]), "flow.py changed");
+    let plugin = ("plugin.py", Observation::State(file("other()")));
+    assert_eq!(compare(&[imported, plugin], ["3", "4"]), "source of other in flow.py changed");
+}
+
+#[test]
 fn credentials_count_by_their_salted_hash() {
     let salted = FileState::Credential(Salt([1; 32]).hash(&Digest::of(b"1").0));
     assert!(changes("a", Observation::State(salted.clone()), &[("a", "1")]).is_empty());

@@ -309,7 +309,11 @@ impl<'a> Search<'a> {
             self.keyed_parameters(blame, step, &parts)?;
         }
         let environments = self.environments(step.steps)?;
-        let changes = reads::changed_files(step.reads);
+        let mut changes = reads::changed_files(step.reads);
+        changes.retain(|change| {
+            let [left, right] = step.traces.map(|trace| trace.code.fingerprint(&change.path));
+            left.is_none() || left != right
+        });
         let (own, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
             matches!(PathOwner::of(change.path.as_path()), PathOwner::Project | PathOwner::External)
         });

@@ -1,10 +1,11 @@
 //! A run with the traces and the artifacts of its tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::path::{Path, PathBuf};
 
 use dagmar_api::RunLog;
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
@@ -12,7 +13,7 @@ use dagmar_common::record::artifacts::{artifacts_in, is_unavailable};
 use dagmar_common::record::compare::ComparedRun;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord};
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{Trace, TracedPath};
+use dagmar_storage::trace::{Input, Observation, Trace, TracedPath};
 use dagmar_storage::tree::{self, Entry, Tree};
 
 use super::no_snapshot_error;
@@ -37,13 +38,27 @@ pub(super) struct RecordedTask {
 impl Recording {
     pub fn load(blobs: &dyn BlobSource, run_log: RunLog) -> Result<Recording, Error> {
         let (run, mut steps) = (diff::load_side(run_log)?, Vec::new());
+        let mut snapshots = BTreeMap::new();
         for node in run.steps.values() {
             let has_ended = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
             let Some(task) = run.graph.task_at(&node.path).filter(|_| has_ended) else {
                 continue;
             };
             let trace = Trace::named_in(&node.outputs).map(|blob| Trace::load(blobs, blob));
-            let trace = if_available(trace.transpose())?;
+            let mut trace = if_available(trace.transpose())?;
+            let context = &run.record.context;
+            if let Some(trace) = &mut trace
+                && let Some(CacheStatus::Hit { .. }) = CacheStatus::find(&node.outputs)
+                && let Some(root) = node.code_snapshot(context, None).or(context.snapshot())
+            {
+                let snapshot = match snapshots.entry(root) {
+                    btree_map::Entry::Occupied(known) => known.into_mut(),
+                    btree_map::Entry::Vacant(new) => {
+                        new.insert(if_available(Tree::load_root(blobs, root))?)
+                    }
+                };
+                take_modules_from(snapshot, trace);
+            }
             let directory = Path::new(task.environment.working_dir.as_deref().unwrap_or_default());
             let directory: PathBuf = directory.iter().filter(|name| *name != ".").collect();
             let artifacts = tree::overlay(blobs, &artifacts_in(&node.outputs), Path::new(""));
@@ -100,6 +115,18 @@ impl Recording {
         let writes = self.steps.iter().flat_map(|step| &step.trace).flat_map(|trace| &trace.writes);
         let outside = writes.filter(|write| !write.path.is_in_project());
         outside.filter_map(|write| Some((&write.path, write.state.hash()?))).collect()
+    }
+}
+
+/// The trace of a cache hit may have an older version of a module, with the same fingerprint. The
+/// run itself has used the version in its snapshot.
+fn take_modules_from(snapshot: &Tree, trace: &mut Trace) {
+    for Input { path, observed } in &mut trace.inputs {
+        if let Observation::Module(hash) = observed
+            && let Some(content) = snapshot.get(path.as_path()).and_then(Entry::content)
+        {
+            *hash = content.hash;
+        }
     }
 }
 

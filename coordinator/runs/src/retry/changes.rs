@@ -84,7 +84,7 @@ pub(crate) fn find(
     let hashes = tree.map(|tree| tree.file_hashes()).unwrap_or_default();
     let live = tree.map(|tree| LiveFiles { project: tree.root(), hashes: &hashes });
     let is_in_place = context.code_snapshot.is_none();
-    let files = CurrentFiles::new(snapshot.as_deref().filter(|_| !is_in_place), live);
+    let files = CurrentFiles::new(backend, snapshot.as_deref().filter(|_| !is_in_place), live);
     let mut review = StepReview {
         scope,
         context: &record.context,
@@ -295,6 +295,9 @@ fn file_changed(change: &Change) -> PlanReason {
         Change::Modified(_) => FileChange::Modified,
         Change::Added(_) => FileChange::Added,
         Change::Removed(_) => FileChange::Removed,
+        Change::Redefined(_, name) => {
+            return PlanReason::SourceChanged(format!("{name} in {path}"));
+        }
     };
     PlanReason::FileChanged { path, change }
 }

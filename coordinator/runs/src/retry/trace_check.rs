@@ -14,7 +14,7 @@ use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     Comparison, EntryName, FileState, FileView, Input, Listing, LiveFiles, Observation, Salt,
-    Trace, TracedPath,
+    Trace, TracedCode, TracedPath, stored_source,
 };
 use dagmar_storage::tree::{EntryKind, Tree};
 
@@ -22,6 +22,7 @@ use super::written_files::{WrittenFiles, state_of};
 
 /// The files that the steps of the next run would see.
 pub(super) struct CurrentFiles<'a> {
+    blobs: &'a dyn BlobSource,
     /// The project, if steps run in copies of it.
     snapshot: Option<&'a Tree>,
     /// None on a cluster, where only workers see the files outside the project.
@@ -30,8 +31,12 @@ pub(super) struct CurrentFiles<'a> {
 }
 
 impl<'a> CurrentFiles<'a> {
-    pub fn new(snapshot: Option<&'a Tree>, live: Option<LiveFiles<'a>>) -> Self {
-        CurrentFiles { snapshot, live, states: RefCell::default() }
+    pub fn new(
+        blobs: &'a dyn BlobSource,
+        snapshot: Option<&'a Tree>,
+        live: Option<LiveFiles<'a>>,
+    ) -> Self {
+        CurrentFiles { blobs, snapshot, live, states: RefCell::default() }
     }
 
     fn snapshot_for(&self, path: &TracedPath) -> Option<&'a Tree> {
@@ -52,6 +57,13 @@ impl FileView for CurrentFiles<'_> {
         match self.snapshot_for(path) {
             Some(snapshot) => Some(list_in(snapshot, path.as_path())),
             None => self.live?.list(path),
+        }
+    }
+
+    fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
+        match self.snapshot_for(path) {
+            Some(snapshot) => stored_source(self.blobs, snapshot, path),
+            None => self.live?.source(path, hash),
         }
     }
 }
@@ -122,6 +134,7 @@ impl<'a> TraceCheck<'a> {
         attempt: TracedAttempt<'_>,
     ) -> Result<Comparison, Error> {
         let check = InputCheck {
+            code: &trace.code,
             files: self.files,
             written: self.written,
             salt: self.salt.as_ref().filter(|salt| salt.id() == trace.key.salt),
@@ -149,6 +162,7 @@ impl<'a> TraceCheck<'a> {
 }
 
 struct InputCheck<'a> {
+    code: &'a TracedCode,
     files: &'a CurrentFiles<'a>,
     written: &'a WrittenFiles,
     salt: Option<&'a Salt>,
@@ -159,7 +173,7 @@ impl InputCheck<'_> {
     fn compare_all<'i>(&self, inputs: impl IntoIterator<Item = &'i Input>) -> Comparison {
         let mut all = Comparison::default();
         for input in inputs {
-            let comparison = Comparison::of([input], self.files, self.salt);
+            let comparison = Comparison::with_code([input], self.code, self.files, self.salt);
             if comparison.is_unchanged() || self.is_beside_snapshots(&input.path) {
                 continue;
             }
@@ -252,7 +266,8 @@ mod tests {
         let inputs = inputs.map(|(path, observed)| Input { path: TracedPath::new(path), observed });
         let trace = Trace { inputs: inputs.into(), ..Trace::default() };
         let compare = |new: &Tree| {
-            let (files, written) = (CurrentFiles::new(Some(new), None), WrittenFiles::default());
+            let (files, written) =
+                (CurrentFiles::new(&NoBlobs, Some(new), None), WrittenFiles::default());
             let attempt =
                 TracedAttempt { step: "a", started_at: WallTime(1), snapshot: Some(&old) };
             let comparison =

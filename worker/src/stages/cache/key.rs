@@ -12,7 +12,7 @@ use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
 use dagmar_common::data;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand,
+    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{OutputValue, StartTrial};
@@ -242,8 +242,10 @@ impl<'a> Trial<'a> {
         let mut parts: Vec<KeyPart> = names.iter().map(|it| KeyPart::Value((*it).into())).collect();
         parts.extend(sees_all.then_some(KeyPart::ValueNames));
         parts.extend(is_container.then_some(KeyPart::Image));
-        parts.extend(requests.artifacts.iter().cloned().map(KeyPart::Artifacts));
+        let announced = observed.artifacts.iter().filter(|it| parse_pattern(it).is_ok());
+        parts.extend(requests.artifacts.iter().chain(announced).cloned().map(KeyPart::Artifacts));
         parts.sort();
+        parts.dedup();
         Selector(parts)
     }
 
@@ -326,6 +328,10 @@ impl<'a> Trial<'a> {
     ) -> impl Iterator<Item = (KeyPart, Option<Digest>)> + 'o {
         outputs.iter().filter_map(|output| {
             let name = OutputKind::Parameter.name_in(&output.key)?;
+            let task = &self.start.task;
+            if returns_by_position(task) && task.returns.iter().any(|it| *it.name == *name) {
+                return None;
+            }
             let kind = Some(self.start.kinds.kind(name)).filter(|it| *it != ParameterKind::Any);
             let hash = kind.map(|kind| Digest::of(kind.as_str().as_bytes()));
             Some((KeyPart::Definition(format!("returns.{name}.type")), hash))
@@ -356,8 +362,15 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add("shell", shell);
         }
         Function::Process(TaskCommand::Python(function)) => {
-            let PythonFunction { path, interpreter, import_as, is_reducer, .. } = function;
+            let PythonFunction { path, interpreter, import_as, is_reducer, conversion, .. } =
+                function;
             add("command", json!(["function", path, import_as, is_reducer]));
+            let converts = match conversion {
+                ValueConversion::Text => None,
+                ValueConversion::All => Some(true),
+                ValueConversion::None => Some(false),
+            };
+            add("convert_values", json!(converts));
             add("interpreter", json!(interpreter));
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {
@@ -374,14 +387,22 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
     }
     add("working_dir", json!(environment.working_dir));
     add("executor", json!(environment.executor.as_ref().map(ToString::to_string)));
-    let returns = task.returns.iter();
-    let returns = returns.map(|it| json!([it.name, it.kind.as_str(), it.declared_type.as_str()]));
+    let returns = task.returns.iter().map(|it| {
+        let name = if returns_by_position(task) { "" } else { &it.name };
+        json!([name, it.kind.as_str(), it.declared_type.as_str()])
+    });
     add("returns", returns.collect());
     add("catalog", json!([catalog.get, catalog.put, catalog.is_optional, catalog.is_hash_only]));
     // Otherwise a result for any value of a variable would pass for one without the variable.
     let ignored = task.cache.as_ref().map(|policy| &policy.ignored_variables);
     add("cache.ignore_env", json!(ignored.filter(|names| !names.is_empty())));
     parts
+}
+
+/// Whether a task is a call in a `@pipeline`. The names of its results are generated, change when
+/// other calls are added, and mean nothing to its function.
+pub(super) fn returns_by_position(task: &Task) -> bool {
+    matches!(&task.function, Function::Process(TaskCommand::Python(function)) if function.conversion == ValueConversion::None)
 }
 
 fn definition_part(name: &str) -> KeyPart {

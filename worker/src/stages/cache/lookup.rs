@@ -28,7 +28,7 @@ use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::container::MountedFiles;
-use super::key::{FixedKey, Trial};
+use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::Fresh;
 use super::view::StepView;
 use super::{insert_output, log};
@@ -220,7 +220,7 @@ impl Trial<'_> {
             Err(it) if matches!(it.code, Code::NotFound | Code::Damaged | Code::BadProject) => {
                 Ok(None)
             }
-            loaded => loaded.map(Some),
+            loaded => Ok(Some(with_return_names(loaded?, &self.start.task))),
         }
     }
 
@@ -334,7 +334,7 @@ impl Trial<'_> {
             _ => false,
         };
         let inputs = trace.inputs.iter().filter(|input| !is_old_output(input));
-        let mut comparison = Comparison::of(inputs, view, Some(&self.salt));
+        let mut comparison = Comparison::with_code(inputs, &trace.code, view, Some(&self.salt));
         let mut shared = Arc::default();
         if let Some(blob) = trace.shared_inputs {
             let verdict = self.compare_shared(blob, view);
@@ -504,6 +504,22 @@ impl HeldContents<'_> {
             entries.filter_map(|it| it.content().map(|it| (it.hash, it.clone()))).collect()
         })
     }
+}
+
+/// Gives the results of a call the names that they have in `task`.
+pub(super) fn with_return_names(mut trace: Trace, task: &Task) -> Trace {
+    if let Some(result) = trace.result.as_mut().filter(|_| returns_by_position(task)) {
+        for output in &mut result.outputs {
+            let name = OutputKind::Parameter.name_in(&output.key);
+            let position = result.returns.iter().position(|it| Some(&**it) == name);
+            if let Some(declared) = position.and_then(|position| task.returns.get(position)) {
+                output.key = OutputKind::Parameter.key(&declared.name);
+            }
+        }
+        result.outputs.sort_by(|a, b| a.key.cmp(&b.key));
+        result.outputs.dedup_by(|a, b| a.key == b.key);
+    }
+    trace
 }
 
 pub fn outputs_of(trace: &Trace) -> &[OutputValue] {

@@ -1,5 +1,6 @@
 //! Stores the trace of an ended attempt, and enters its result in the cache.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,8 +14,8 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
 use dagmar_storage::trace::{
-    Doubt, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedPath, TracedResult,
-    Write,
+    Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedCode,
+    TracedPath, TracedResult, Write,
 };
 use dagmar_storage::tree::BlobSink;
 use dagmar_storage::{CacheEntry, CachedResult, ResultCache};
@@ -175,13 +176,14 @@ impl Recorder<'_> {
         let selected = trial.select(&selector, &outcome.outputs)?;
         let results_entry = fixed.results_entry(&selected);
 
-        let Observed { inputs, writes, connections, doubts, .. } = observed;
+        let Observed { inputs, writes, connections, doubts, called, started_at, .. } = observed;
         let key = fixed.with(selected);
         let mut trace = Trace { key, inputs, writes, connections, doubts, ..Trace::default() };
         let types = trial.output_types(&outcome.outputs);
         trace.key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
         let (secret_files, last_shared) = (SecretFiles::new(trial, self.masks), self.last_shared());
         self.protect_secrets(&mut trace, &secret_files, &last_shared);
+        trace.code = self.code(&trace.inputs, called);
 
         let mut not_stored = match miss.map(|miss| miss.fixed_key) {
             None => Some("the worker restarted while the step ran".to_owned()),
@@ -213,7 +215,8 @@ impl Recorder<'_> {
             let logs = workspaces.logs().zip(outcome.log.as_ref());
             let log = logs.map(|(logs, range)| log::capture(logs, range)).transpose()?;
             let log = log.map(|bytes| put_bytes(&mut writer, bytes)).transpose()?;
-            trace.result = Some(TracedResult { outputs: outcome.outputs.clone(), log });
+            let returns = task.returns.iter().map(|it| it.name.to_string()).collect();
+            trace.result = Some(TracedResult { outputs: outcome.outputs.clone(), returns, log });
         }
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
         workspaces.upload(&writer.commit()?, self.is_awaited)?;
@@ -229,7 +232,8 @@ impl Recorder<'_> {
             trace: blob,
             run: name.run_id.clone(),
             step: name.path.to_string(),
-            started_at: outcome.started_at,
+            // A resident process may have kept what a server told it before this attempt.
+            started_at: started_at.map_or(outcome.started_at, |it| it.min(outcome.started_at)),
             selectors: fixed.selectors_entry,
         };
         let entry = CacheEntry { results: vec![result], selectors: Vec::new() };
@@ -254,6 +258,17 @@ impl Recorder<'_> {
         // The next item must see a new selector.
         *lock(&trial.step.selectors) = None;
         Ok(not_stored.or(added.err().map(|it| error_text("cannot write the cache entry", &it))))
+    }
+
+    fn code(&self, inputs: &[Input], called: BTreeSet<String>) -> TracedCode {
+        let trial = self.trial;
+        let function = match &trial.start.task.function {
+            Function::Process(TaskCommand::Python(function)) => function.module_and_name(),
+            _ => None,
+        };
+        let entry = EntryPoints { function: function.map(|(_, name)| name.to_owned()), called };
+        let mut installations = Installations::new(trial.project);
+        TracedCode::of(entry, inputs, &StepView::of(trial, None), |it| installations.contains(it))
     }
 
     /// Leaves no secret in a trace, and no hash from which one could be guessed.

@@ -2,14 +2,17 @@
 
 use std::fs;
 
-use dagmar_common::graph::{CachePolicy, Function, PythonFunction, Task, TaskCommand};
+use dagmar_common::graph::{
+    CachePolicy, Function, PythonFunction, Return, Task, TaskCommand, ValueConversion,
+};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{MapNames, StartTrial};
+use dagmar_common::lease::{MapNames, OutputSource, StartTrial};
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
-    Doubt, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath, Write,
+    Doubt, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath,
+    TracedResult, Write,
 };
 use dagmar_tracer::Observed;
 use tempfile::TempDir;
@@ -83,6 +86,41 @@ fn a_key_has_the_definition_and_not_the_policy() {
     let edited = cached(|task| task.environment.env = vec![("MODE".into(), "fast".into())]);
     let edited = key(&workspaces, &StartTrial { project: "other".into(), ..edited }, &nothing);
     assert_eq!(differences(&plain, &edited), ["the project", "the step's `env.MODE`"]);
+}
+
+#[test]
+fn the_results_of_a_call_are_matched_by_position() {
+    let dir = TempDir::new().unwrap();
+    let workspaces = worker(&dir, &[]);
+    let start = |conversion, names: [&str; 2]| {
+        cached(|task| {
+            let function = PythonFunction { conversion, ..PythonFunction::default() };
+            task.function = Function::Process(TaskCommand::Python(function));
+            task.returns = names.map(Return::json).into();
+        })
+    };
+    let is_same = |conversion| {
+        let [a, b] = [["a", "b"], ["z", "a"]]
+            .map(|names| key(&workspaces, &start(conversion, names), &Observed::default()));
+        a == b
+    };
+    assert_eq!([ValueConversion::None, ValueConversion::Text].map(is_same), [true, false]);
+
+    let outputs = |values: [(&str, &str); 2]| {
+        Vec::from(values.map(|(name, text)| OutputValue {
+            key: name.into(),
+            value: Value::text(text),
+            source: OutputSource::File,
+        }))
+    };
+    let (stored, returns) =
+        (outputs([("a", "first"), ("b", "second")]), vec!["a".into(), "b".into()]);
+    let trace = Trace {
+        result: Some(TracedResult { outputs: stored, returns, log: None }),
+        ..Trace::default()
+    };
+    let renamed = lookup::with_return_names(trace, &start(ValueConversion::None, ["z", "a"]).task);
+    assert_eq!(lookup::outputs_of(&renamed), outputs([("a", "second"), ("z", "first")]));
 }
 
 #[test]

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
-    EntryName, FileState, FileView, LiveFiles, TracedPath, Write, list_directory,
+    EntryName, FileState, FileView, LiveFiles, TracedPath, Write, list_directory, stored_source,
 };
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
@@ -60,6 +61,12 @@ impl FileView for StepView<'_> {
 
     fn module(&self, path: &TracedPath) -> Option<FileState> {
         self.trial.workspaces.module_state(self.trial.start, path).or_else(|| self.state(path))
+    }
+
+    fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
+        let on_disk = run_as::impersonate(|| self.files.source(path, hash));
+        let submitted = || stored_source(self.trial.workspaces, self.trial.snapshot(), path);
+        on_disk.filter(|source| Digest::of(source) == hash).or_else(submitted)
     }
 }
 

@@ -7,7 +7,7 @@ import os
 import re
 from typing import Any, BinaryIO
 
-from dagmar.runtime import data, outputs
+from dagmar.runtime import data, outputs, tracing
 
 #: Directories that patterns never match.
 _EXCLUDED = (".dagmar", ".git")
@@ -46,6 +46,7 @@ def get(name: str, folder: str) -> list[str]:
         _copy(file, target, reply["is_executable"])
         return target
 
+    tracing.artifacts(name)
     if data.has_worker() and (targets := data.request("artifacts", name, receive)):
         return targets
     # The step has declared these files, or has written them itself.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, BinaryIO
 
-from dagmar.runtime import objects, values
+from dagmar.runtime import objects, tracing, values
 from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import PICKLE_KEY, REFERENCE_KEY, references
 
@@ -139,6 +139,7 @@ def _key(reference: dict[str, Any]) -> str:
 def _receive(reply: dict[str, Any], file: BinaryIO | None) -> tuple[str, Any]:
     if file is not None:
         return _key(reply["reference"]), objects.content_of(file)
+    tracing.own(path_in(reply))
     return _key(reply["reference"]), path_in(reply)
 
 

@@ -3,6 +3,8 @@
 A step that runs in place asks its worker about each module that has changed since. So that the
 worker can tell an edit from generated code, the step also reports which modules it writes, and
 when it first starts a program.
+
+A traced step announces the source that it imports, whether it has a snapshot or not.
 """
 
 from __future__ import annotations
@@ -12,9 +14,10 @@ import io
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import update_wrapper
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, BinaryIO
 
 from dagmar.runtime import data, tracing
@@ -44,8 +47,8 @@ def activate() -> None:
     if value := ENVIRONMENT.get(b"DAGMAR_SNAPSHOT"):
         threshold, _, project = value.decode(*FS_CODEC).partition(":")
         _threshold_ns, _project = int(threshold), project.rstrip("/") + "/"
-        if not _is_installed:
-            install()
+    if (_project or tracing.IS_TRACED) and not _is_installed:
+        install()
 
 
 def install() -> None:
@@ -75,7 +78,8 @@ def replacement(path: str) -> bytes | None:
         return file.read()
 
     real_path = os.path.realpath(path)
-    sources = _ask("module", real_path, receive) if real_path.startswith(_project) else []
+    is_in_snapshot = _project and real_path.startswith(_project)
+    sources = _ask("module", real_path, receive) if is_in_snapshot else []
     return sources[0] if sources else None
 
 
@@ -110,7 +114,8 @@ def _hook_imports() -> None:
 
     def get_submitted_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
         path = loader.get_filename(fullname)
-        code = _submitted_code(loader, path) if _project and not is_library(path) else None
+        is_watched = (_project or tracing.IS_TRACED) and not is_library(path)
+        code = _submitted_code(loader, path) if is_watched else None
         return code or get_code(loader, fullname)
 
     def find_submitted_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -129,9 +134,6 @@ def _hook_imports() -> None:
 def _submitted_code(loader: SourceFileLoader, path: str) -> CodeType | None:
     """The code of a module; None if the loader should load it as usual."""
     if tracing.IS_TRACED:
-        real_path = os.path.realpath(path)
-        if not real_path.startswith(_project):
-            return None
         tracing.ignore_next_call()
     try:
         on_disk, status = read(path)
@@ -143,7 +145,7 @@ def _submitted_code(loader: SourceFileLoader, path: str) -> CodeType | None:
     if source is None:
         return None
     if tracing.IS_TRACED:
-        tracing.module(real_path, source)
+        tracing.module(os.path.realpath(path), source)
     SOURCES[path] = source
     if "linecache" in sys.modules:
         getattr(sys.modules["linecache"], "cache", {}).pop(path, None)
@@ -212,7 +214,23 @@ def _patch_linecache(linecache: Any) -> None:
         linecache.cache[filename] = len(text), None, lines, filename
         return lines
 
+    get_lines = linecache.getlines
+
+    def getlines(filename: str, module_globals: Any = None) -> Any:
+        # Reading the file makes its bytes count. A warning quotes a line only in the step's log.
+        if filename in SOURCES and not _is_in_warning(sys._getframe(1)):
+            with suppress(OSError):
+                read(filename)
+        return get_lines(filename, module_globals)
+
     linecache.updatecache = updatecache
+    if tracing.IS_TRACED:
+        linecache.getlines = getlines
+
+
+def _is_in_warning(getline: FrameType) -> bool:
+    caller = getline.f_back
+    return caller is not None and caller.f_code.co_name == "_formatwarnmsg_impl"
 
 
 # Reporting writes

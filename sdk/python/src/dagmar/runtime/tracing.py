@@ -17,7 +17,14 @@ _PROGRAM_EVENTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
 #: A longer name could make the path of an announcement too long.
 _NAME_BYTES_MAX = 1024
 
+#: The variables with the paths of an attempt's own files.
+_OWN_VARIABLES = ("DAGMAR_LISTS", "DAGMAR_OUTPUT", "DAGMAR_PARAMETERS", "DAGMAR_SCRATCH")
+
+#: The tracer remembers these names for all later items of a resident process.
 _ANNOUNCED: set[str] = set()
+_CALLED: set[str] = set()
+
+_is_resident = False
 
 
 def ignore_next_call() -> None:
@@ -43,6 +50,52 @@ def module(path: str, source: bytes) -> None:
     from hashlib import sha256
 
     announce(b"module/" + sha256(source).hexdigest().encode() + os.fsencode(path))
+
+
+def called(function: object) -> None:
+    """The step runs this task or pipeline, which it may have got without naming it."""
+    if not IS_TRACED:
+        return
+    name = getattr(function, "__qualname__", "").partition(".")[0]
+    if name not in _CALLED:
+        _CALLED.add(name)
+        announce(b"called/" + name.encode())
+
+
+def begin_item(report_path: str) -> None:
+    """Starts an attempt in a resident process, whose report will be written to this path.
+
+    The report includes what the process has read before (decision 0071).
+    """
+    global _is_resident
+    if IS_TRACED:
+        _is_resident = True
+        announce(b"begin" + os.fsencode(os.path.abspath(report_path)))
+        _announce_own_files()
+
+
+def end_item() -> None:
+    """Returns when the report of the attempt is written."""
+    if IS_TRACED:
+        _announce_own_files()
+        announce(b"end")
+
+
+def own(path: str) -> None:
+    """This file or directory belongs to the current attempt, and is no input of later ones."""
+    if _is_resident:
+        announce(b"own" + os.fsencode(os.path.abspath(path)))
+
+
+def artifacts(pattern: str) -> None:
+    """Later attempts in this process also depend on these artifacts."""
+    if _is_resident:
+        announce(b"artifacts/" + os.fsencode(pattern))
+
+
+def _announce_own_files() -> None:
+    for path in filter(None, map(os.environ.get, _OWN_VARIABLES)):
+        own(path)
 
 
 def watch_items() -> None:

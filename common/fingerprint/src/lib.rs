@@ -1,0 +1,124 @@
+//! Fingerprints of Python modules: what remains of a module without the parts that cannot affect
+//! one step (decision 0071).
+//!
+//! [`syntax`] parses a source, and an [`outline`] divides it into parts, each with its
+//! [`references`]. The [`selection`] follows these through all modules that the step has imported.
+//! Sources are untrusted.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod outline;
+mod references;
+mod selection;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+
+use bincode::{Decode, Encode};
+use dagmar_common::ids::Digest;
+use outline::Outline;
+
+/// A larger module has no fingerprint.
+pub const SOURCE_BYTES_MAX: u64 = 512 << 10;
+/// The memo starts anew when it has seen this much source, or this many modules of steps.
+const MEMO_BYTES_MAX: usize = 16 << 20;
+const MEMO_FINGERPRINTS_MAX: usize = 50_000;
+
+/// The items of a map all ask the same question.
+static MEMO: LazyLock<Mutex<Memo>> = LazyLock::new(Mutex::default);
+
+/// A module of the project that a step has imported.
+#[derive(Clone, Copy, Debug, Hash)]
+pub struct ImportedModule<'a> {
+    /// Relative to the project.
+    pub path: &'a Path,
+    /// The hash of its bytes.
+    pub hash: Digest,
+}
+
+/// How a step has entered the code of its project.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct EntryPoints {
+    /// The top-level name in the step's `command`. None if code outside the modules decides what
+    /// is called, as in a notebook.
+    pub function: Option<String>,
+    /// The tasks and pipelines that were called while the step ran.
+    pub called: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Fingerprint {
+    /// The tasks and pipelines that count, in the order of the source.
+    pub definitions: Vec<(String, Digest)>,
+    /// The other statements that count, and the places of the definitions among them.
+    pub rest: Digest,
+}
+
+/// One for each module; None if its bytes count.
+pub type Fingerprints = Arc<[Option<Fingerprint>]>;
+
+#[derive(Default)]
+struct Memo {
+    /// By the hash of the source; None if that cannot be parsed.
+    outlines: HashMap<Digest, Option<Arc<Outline>>>,
+    source_bytes: usize,
+    steps: HashMap<Digest, Fingerprints>,
+    fingerprint_count: usize,
+}
+
+/// The fingerprints of a step's modules. `read` is called only for a source that is not known yet.
+pub fn fingerprints(
+    modules: &[ImportedModule<'_>],
+    entry: &EntryPoints,
+    read: &dyn Fn(ImportedModule<'_>) -> Option<Vec<u8>>,
+) -> Fingerprints {
+    let key = syntax::digest(&(modules, entry));
+    if let Some(known) = memo().steps.get(&key) {
+        return known.clone();
+    }
+    let outlines: Vec<_> = modules.iter().map(|it| outline_of(it.hash, || read(*it))).collect();
+    let parsed = outlines.iter().map(|outline| outline.as_ref()?.as_deref());
+    let program: Vec<_> = modules.iter().map(|module| module.path).zip(parsed).collect();
+    let fingerprints: Fingerprints = selection::fingerprints(&program, entry).into();
+    // Another caller may be able to read what this one could not.
+    if outlines.iter().all(Option::is_some) {
+        let mut memo = memo();
+        memo.fingerprint_count += modules.len();
+        memo.steps.insert(key, fingerprints.clone());
+    }
+    fingerprints
+}
+
+/// The hash of a top-level function or class, without formatting and without the options of a task.
+/// None unless exactly one statement binds the name.
+pub fn definition(source: &[u8], name: &str) -> Option<Digest> {
+    *Outline::of(source)?.definitions.get(name)?
+}
+
+/// None if the source is not available, and `Some(None)` if it cannot be parsed.
+fn outline_of(
+    hash: Digest,
+    read: impl FnOnce() -> Option<Vec<u8>>,
+) -> Option<Option<Arc<Outline>>> {
+    if let Some(known) = memo().outlines.get(&hash) {
+        return Some(known.clone());
+    }
+    let source = read().filter(|source| Digest::of(source) == hash)?;
+    let outline = Outline::of(&source).map(Arc::new);
+    let mut memo = memo();
+    memo.source_bytes += source.len();
+    memo.outlines.insert(hash, outline.clone());
+    Some(outline)
+}
+
+fn memo() -> MutexGuard<'static, Memo> {
+    let mut memo = MEMO.lock().unwrap_or_else(PoisonError::into_inner);
+    if memo.source_bytes > MEMO_BYTES_MAX || memo.fingerprint_count > MEMO_FINGERPRINTS_MAX {
+        *memo = Memo::default();
+    }
+    memo
+}

@@ -1,0 +1,342 @@
+//! Divides a module into the statements that every importer runs, and those that wait for a call.
+
+use std::collections::HashMap;
+
+use dagmar_common::ids::Digest;
+use ruff_python_ast::comparable::{ComparableExpr, ComparableStmt};
+use ruff_python_ast::helpers::any_over_expr;
+use ruff_python_ast::{CmpOp, Decorator, Expr, ExprCall, Stmt, StmtFunctionDef};
+
+use crate::references::{References, bound_by, path_of};
+use crate::syntax::{self, digest};
+
+const TASK_DECORATORS: [&str; 2] = ["dagmar.task", "dagmar.dynamic"];
+const PIPELINE_DECORATOR: &str = "dagmar.pipeline";
+/// The methods of a pipeline at which a step stops importing the module.
+const LAUNCH_METHODS: [&str; 2] = ["run", "submit"];
+
+/// Decorators that neither call nor register what they decorate.
+const INERT_DECORATORS: [&str; 8] = [
+    "builtins.classmethod",
+    "builtins.property",
+    "builtins.staticmethod",
+    "functools.cache",
+    "functools.cached_property",
+    "functools.lru_cache",
+    "torch.inference_mode",
+    "torch.no_grad",
+];
+/// Functions that only return a value, and are common in defaults and in the options of tasks.
+const INERT_FUNCTIONS: [&str; 18] = [
+    "builtins.dict",
+    "builtins.float",
+    "builtins.int",
+    "builtins.list",
+    "builtins.range",
+    "builtins.tuple",
+    "dagmar.Dir",
+    "dagmar.File",
+    "dagmar.grid",
+    "datetime.date",
+    "datetime.timedelta",
+    "numpy.arange",
+    "numpy.linspace",
+    "numpy.logspace",
+    "os.cpu_count",
+    "os.environ.get",
+    "os.getenv",
+    "pathlib.Path",
+];
+
+#[derive(Default)]
+pub struct Outline {
+    pub parts: Vec<Part>,
+    /// The hash of each top-level function and class, without the options of a task. None for a
+    /// name that is bound in another way, or twice.
+    pub definitions: HashMap<String, Option<Digest>>,
+}
+
+pub struct Part {
+    pub role: Role,
+    pub digest: Digest,
+    pub references: References,
+}
+
+pub enum Role {
+    /// Code that every importer may run.
+    Common,
+    /// Importing the definition has no effect besides binding its name.
+    Task { name: String, without_options: Digest },
+    /// The same for a pipeline.
+    Pipeline(String),
+    /// A statement that runs this pipeline at the top level, or that follows such a statement.
+    Launch(String),
+    /// `if __name__ == "__main__":`
+    MainBlock,
+}
+
+impl Outline {
+    /// None if the source cannot be parsed.
+    pub fn of(source: &[u8]) -> Option<Outline> {
+        syntax::with_statements(source, |statements| {
+            let mut reader = Reader::default();
+            statements.iter().for_each(|statement| reader.add(statement));
+            reader.outline
+        })
+    }
+}
+
+/// Follows the top-level statements in the order in which Python runs them.
+#[derive(Default)]
+struct Reader {
+    outline: Outline,
+    bindings: HashMap<String, Binding>,
+    /// Any name that has not been bound since may stand for anything.
+    has_star_import: bool,
+    launched: Option<String>,
+}
+
+enum Binding {
+    /// With the qualified name.
+    Import(String),
+    Pipeline,
+    Other,
+}
+
+impl Reader {
+    fn add(&mut self, statement: &Stmt) {
+        let own_digest = digest(&ComparableStmt::from(&self.without_options(statement)));
+        let (role, evaluated) = self.classify(statement, own_digest);
+        for expression in evaluated {
+            if self.has_effect(expression) {
+                let references = References::of_expression(expression);
+                self.forget(&references);
+                let digest = digest(&ComparableExpr::from(expression));
+                self.outline.parts.push(Part { role: Role::Common, digest, references });
+            }
+        }
+        let references = References::of_statement(statement);
+        if !matches!(role, Role::MainBlock) {
+            self.forget(&references);
+            self.learn_imports(statement);
+            let defined = header(statement).map(|(name, _)| name);
+            for name in &references.bound {
+                let known = self.outline.definitions.entry(name.clone());
+                let own = (defined == Some(name)).then_some(own_digest);
+                known.and_modify(|known| *known = None).or_insert(own);
+            }
+        }
+        match &role {
+            Role::Pipeline(name) => _ = self.bindings.insert(name.clone(), Binding::Pipeline),
+            Role::Launch(name) => self.launched = Some(name.clone()),
+            _ => {}
+        }
+        let digest = digest(&ComparableStmt::from(statement));
+        self.outline.parts.push(Part { role, digest, references });
+    }
+
+    /// The role of a statement, and the expressions in it that an import evaluates nevertheless.
+    fn classify<'s>(&self, statement: &'s Stmt, without_options: Digest) -> (Role, Vec<&'s Expr>) {
+        if is_main_block(statement) {
+            return (Role::MainBlock, Vec::new());
+        }
+        if let Some(definition) = self.definition(statement, without_options) {
+            return definition;
+        }
+        if let Some(name) = &self.launched {
+            return (Role::Launch(name.clone()), Vec::new());
+        }
+        self.launch(statement).unwrap_or((Role::Common, Vec::new()))
+    }
+
+    fn definition<'s>(
+        &self,
+        statement: &'s Stmt,
+        without_options: Digest,
+    ) -> Option<(Role, Vec<&'s Expr>)> {
+        let (name, decorators) = header(statement)?;
+        let mut others = decorators.iter().filter(|it| !self.is_inert(it));
+        let (own, None) = (self.decorator_name(others.next()?)?, others.next()) else {
+            return None;
+        };
+        let role = match &*own {
+            PIPELINE_DECORATOR => Role::Pipeline(name.to_owned()),
+            own if TASK_DECORATORS.contains(&own) => {
+                Role::Task { name: name.to_owned(), without_options }
+            }
+            _ => return None,
+        };
+        match statement {
+            Stmt::FunctionDef(function) => Some((role, evaluated_by(function))),
+            // A base class can register its subclasses.
+            Stmt::ClassDef(class) if class.arguments.as_ref().is_none_or(|it| it.is_empty()) => {
+                let is_inert = class.body.iter().all(|member| self.is_inert_member(member));
+                is_inert.then(|| (role, decorator_arguments(decorators).collect()))
+            }
+            _ => None,
+        }
+    }
+
+    /// The body of a class runs when its module is imported.
+    fn is_inert_member(&self, member: &Stmt) -> bool {
+        let evaluated = match member {
+            Stmt::FunctionDef(method)
+                if method.decorator_list.iter().all(|it| self.is_inert(it)) =>
+            {
+                evaluated_by(method)
+            }
+            Stmt::Assign(it) if it.targets.iter().all(Expr::is_name_expr) => vec![&*it.value],
+            Stmt::AnnAssign(it) if it.target.is_name_expr() => {
+                it.value.as_deref().into_iter().chain([&*it.annotation]).collect()
+            }
+            Stmt::Expr(it) => vec![&*it.value],
+            Stmt::Pass(_) => Vec::new(),
+            _ => return false,
+        };
+        !evaluated.into_iter().any(|expression| self.has_effect(expression))
+    }
+
+    /// Recognizes a statement that starts by running a pipeline: `print(train.run(lr=1).result)`.
+    fn launch<'s>(&self, statement: &'s Stmt) -> Option<(Role, Vec<&'s Expr>)> {
+        let mut first: &Expr = match statement {
+            Stmt::Expr(it) => &it.value,
+            Stmt::Assign(it) => &it.value,
+            Stmt::AnnAssign(it) => it.value.as_ref()?,
+            _ => return None,
+        };
+        loop {
+            first = match first {
+                Expr::Attribute(it) => &it.value,
+                Expr::Subscript(it) => &it.value,
+                Expr::Call(call) => match path_of(&call.func).as_deref() {
+                    Some([name, method])
+                        if LAUNCH_METHODS.contains(method)
+                            && matches!(self.bindings.get(*name), Some(Binding::Pipeline)) =>
+                    {
+                        return Some((Role::Launch((*name).to_owned()), arguments(call).collect()));
+                    }
+                    Some(_) => call.arguments.args.first()?,
+                    None => &call.func,
+                },
+                _ => return None,
+            };
+        }
+    }
+
+    /// The options of a task reach its own step through the step's definition.
+    fn without_options(&self, statement: &Stmt) -> Stmt {
+        let mut statement = statement.clone();
+        let decorators = match &mut statement {
+            Stmt::FunctionDef(function) => &mut function.decorator_list[..],
+            Stmt::ClassDef(class) => &mut class.decorator_list[..],
+            _ => &mut [],
+        };
+        for decorator in decorators {
+            if self.decorator_name(decorator).is_some_and(|it| TASK_DECORATORS.contains(&&*it)) {
+                decorator.expression = callee(decorator).clone();
+            }
+        }
+        statement
+    }
+
+    fn has_effect(&self, expression: &Expr) -> bool {
+        any_over_expr(expression, |part: &Expr| match part {
+            Expr::Call(call) => {
+                !self.qualified_name(&call.func).is_some_and(|it| INERT_FUNCTIONS.contains(&&*it))
+            }
+            _ => part.is_named_expr(),
+        })
+    }
+
+    fn is_inert(&self, decorator: &Decorator) -> bool {
+        self.decorator_name(decorator).is_some_and(|name| INERT_DECORATORS.contains(&&*name))
+    }
+
+    fn decorator_name(&self, decorator: &Decorator) -> Option<String> {
+        self.qualified_name(callee(decorator))
+    }
+
+    /// What an expression such as `dg.task` certainly stands for.
+    fn qualified_name(&self, expression: &Expr) -> Option<String> {
+        let mut path = path_of(expression)?;
+        match self.bindings.get(path[0]) {
+            Some(Binding::Import(name)) => path[0] = name,
+            None if !self.has_star_import => path.insert(0, "builtins"),
+            _ => return None,
+        }
+        Some(path.join("."))
+    }
+
+    fn forget(&mut self, references: &References) {
+        if references.has_star_import {
+            (self.bindings, self.has_star_import) = (HashMap::new(), true);
+        }
+        self.bindings.extend(references.bound.iter().map(|name| (name.clone(), Binding::Other)));
+    }
+
+    fn learn_imports(&mut self, statement: &Stmt) {
+        let mut learn = |alias: &str, name: String| {
+            self.bindings.insert(alias.to_owned(), Binding::Import(name));
+        };
+        match statement {
+            Stmt::Import(import) => {
+                for alias in &import.names {
+                    let name = if alias.asname.is_some() { &alias.name } else { bound_by(alias) };
+                    learn(bound_by(alias), name.to_string());
+                }
+            }
+            Stmt::ImportFrom(import) if import.level == 0 => {
+                let module = import.module.as_ref().map_or("", |module| module.as_str());
+                for alias in &import.names {
+                    learn(bound_by(alias), format!("{module}.{}", alias.name));
+                }
+                if module == "dagmar" && import.names.iter().any(|it| it.name.as_str() == "*") {
+                    for name in TASK_DECORATORS.into_iter().chain([PIPELINE_DECORATOR]) {
+                        learn(name.trim_start_matches("dagmar."), name.to_owned());
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The name and the decorators of a function or a class.
+fn header(statement: &Stmt) -> Option<(&str, &[Decorator])> {
+    match statement {
+        Stmt::FunctionDef(function) => Some((function.name.as_str(), &function.decorator_list)),
+        Stmt::ClassDef(class) => Some((class.name.as_str(), &class.decorator_list)),
+        _ => None,
+    }
+}
+
+/// The decorator without its arguments.
+fn callee(decorator: &Decorator) -> &Expr {
+    decorator.expression.as_call_expr().map_or(&decorator.expression, |call| &call.func)
+}
+
+fn arguments(call: &ExprCall) -> impl Iterator<Item = &Expr> {
+    call.arguments.args.iter().chain(call.arguments.keywords.iter().map(|it| &it.value))
+}
+
+fn decorator_arguments(decorators: &[Decorator]) -> impl Iterator<Item = &Expr> {
+    decorators.iter().filter_map(|it| it.expression.as_call_expr()).flat_map(arguments)
+}
+
+/// The expressions that a `def` statement evaluates.
+fn evaluated_by(function: &StmtFunctionDef) -> Vec<&Expr> {
+    let parameters = function.parameters.iter().flat_map(|it| [it.default(), it.annotation()]);
+    let signature = parameters.chain([function.returns.as_deref()]).flatten();
+    decorator_arguments(&function.decorator_list).chain(signature).collect()
+}
+
+fn is_main_block(statement: &Stmt) -> bool {
+    let Stmt::If(block) = statement else { return false };
+    let Expr::Compare(test) = &*block.test else { return false };
+    let is_test = |name: &Expr, text: &Expr| {
+        name.as_name_expr().is_some_and(|it| it.id.as_str() == "__name__")
+            && text.as_string_literal_expr().is_some_and(|it| it.value.to_str() == "__main__")
+    };
+    let ([CmpOp::Eq], [right]) = (&*test.ops, &*test.comparators) else { return false };
+    block.elif_else_clauses.is_empty() && (is_test(&test.left, right) || is_test(right, &test.left))
+}

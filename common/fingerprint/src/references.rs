@@ -1,0 +1,307 @@
+//! The ways in which a piece of code can reach the top-level definitions of modules.
+
+use std::collections::BTreeSet;
+
+use ruff_python_ast::visitor::{self, Visitor};
+use ruff_python_ast::{Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt};
+
+/// Builtins and modules that reach definitions without naming them.
+const REFLECTIVE_GLOBALS: [&str; 7] =
+    ["eval", "exec", "globals", "builtins", "__builtins__", "pydoc", "runpy"];
+/// Builtins that do so if they are called outside of functions, without an argument.
+const SCOPE_BUILTINS: [&str; 3] = ["dir", "locals", "vars"];
+/// Functions and attributes that do so, whatever they belong to.
+const REFLECTIVE_NAMES: [&str; 12] = [
+    "__globals__",
+    "__import__",
+    "__subclasses__",
+    "exec_module",
+    "f_globals",
+    "f_locals",
+    "getmodule",
+    "import_module",
+    "load_module",
+    "resolve_name",
+    "run_module",
+    "run_path",
+];
+const POSITION_NAMES: [&str; 7] = [
+    "__firstlineno__",
+    "co_firstlineno",
+    "co_lines",
+    "co_positions",
+    "f_lineno",
+    "lineno",
+    "tb_lineno",
+];
+
+#[derive(Default)]
+pub struct References {
+    /// Each global name with the attributes that follow it, such as `models.linear.fit`.
+    pub paths: BTreeSet<Vec<String>>,
+    /// The names in strings such as `"fit"` and `"flow:fit"`.
+    pub strings: BTreeSet<String>,
+    pub imports: Vec<Import>,
+    /// From a module other than `dagmar`, whose names are known.
+    pub has_star_import: bool,
+    /// The global names that the code may bind.
+    pub bound: BTreeSet<String>,
+    pub reflection: Reflection,
+}
+
+pub struct Import {
+    pub alias: String,
+    /// The last part of the imported name.
+    pub name: String,
+    /// As in `from config import config`.
+    pub is_from_namesake: bool,
+}
+
+/// What code can see besides the definitions that it names.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reflection {
+    #[default]
+    Nothing,
+    AllDefinitions,
+    LineNumbers,
+}
+
+impl References {
+    pub fn of_statement(statement: &Stmt) -> References {
+        Collector::collect(|collector| collector.visit_stmt(statement))
+    }
+
+    pub fn of_expression(expression: &Expr) -> References {
+        Collector::collect(|collector| collector.visit_expr(expression))
+    }
+}
+
+/// `a.b.c` as its names; None if it does not start with a name.
+pub fn path_of(mut expression: &Expr) -> Option<Vec<&str>> {
+    let mut path = Vec::new();
+    while let Expr::Attribute(attribute) = expression {
+        path.push(attribute.attr.as_str());
+        expression = &attribute.value;
+    }
+    path.push(expression.as_name_expr()?.id.as_str());
+    path.reverse();
+    Some(path)
+}
+
+/// The name that an import binds.
+pub fn bound_by(alias: &Alias) -> &str {
+    let name = alias.asname.as_ref().unwrap_or(&alias.name).as_str();
+    name.split_once('.').map_or(name, |(package, _)| package)
+}
+
+#[derive(Default)]
+struct Collector<'a> {
+    found: References,
+    /// The scopes inside the module, the innermost last.
+    scopes: Vec<Scope<'a>>,
+}
+
+#[derive(Default)]
+struct Scope<'a> {
+    bound: BTreeSet<&'a str>,
+    /// Names that stand for something global even if they are bound here: those that are declared
+    /// `global`, and those that are imported.
+    global: BTreeSet<&'a str>,
+    paths: BTreeSet<Vec<&'a str>>,
+}
+
+impl<'a> Collector<'a> {
+    fn collect(visit: impl FnOnce(&mut Self)) -> References {
+        let mut collector = Collector::default();
+        visit(&mut collector);
+        // The module may then take itself for the main program.
+        collector.reflect_if(collector.found.bound.contains("__name__"));
+        collector.found
+    }
+
+    fn in_scope(&mut self, is_class: bool, visit: impl FnOnce(&mut Self)) {
+        self.scopes.push(Scope::default());
+        visit(self);
+        let Some(Scope { bound, global, paths }) = self.scopes.pop() else { return };
+        for path in paths {
+            let is_bound = bound.contains(path[0]);
+            // Until a class has bound a name, it finds the global one.
+            if global.contains(path[0]) || is_bound && is_class {
+                self.add_global(&path);
+            } else if !is_bound {
+                self.add_path(path);
+            }
+        }
+    }
+
+    fn in_function(&mut self, parameters: Option<&'a Parameters>, visit: impl FnOnce(&mut Self)) {
+        self.in_scope(false, |this| {
+            parameters.into_iter().flatten().for_each(|it| this.bind(it.name().as_str()));
+            visit(this);
+        });
+    }
+
+    fn comprehension(&mut self, generators: &'a [Comprehension], results: [Option<&'a Expr>; 2]) {
+        let Some((first, others)) = generators.split_first() else { return };
+        self.visit_expr(&first.iter);
+        self.in_scope(false, |this| {
+            this.visit_expr(&first.target);
+            others.iter().for_each(|generator| this.visit_comprehension(generator));
+            first
+                .ifs
+                .iter()
+                .chain(results.into_iter().flatten())
+                .for_each(|it| this.visit_expr(it));
+        });
+    }
+
+    fn bind(&mut self, name: &'a str) {
+        match self.scopes.last_mut() {
+            Some(scope) => scope.bound.insert(name),
+            None => self.found.bound.insert(name.to_owned()),
+        };
+    }
+
+    fn add_path(&mut self, path: Vec<&'a str>) {
+        match self.scopes.last_mut() {
+            Some(scope) => _ = scope.paths.insert(path),
+            None => self.add_global(&path),
+        }
+    }
+
+    fn add_global(&mut self, path: &[&str]) {
+        // `sys` may have another name.
+        let has_modules = path.get(1) == Some(&"modules")
+            || path.windows(2).any(|pair| pair == ["sys", "modules"]);
+        self.reflect_if(has_modules || REFLECTIVE_GLOBALS.contains(&path[0]));
+        self.check_name(path[0]);
+        self.found.paths.insert(path.iter().map(|name| (*name).to_owned()).collect());
+    }
+
+    fn add_import(&mut self, from: Option<&str>, alias: &'a Alias) {
+        let (bound, full_name) = (bound_by(alias), alias.name.as_str());
+        let last = |name: &str| name.rsplit('.').next().unwrap_or(name).to_owned();
+        let name = if alias.asname.is_some() { last(full_name) } else { bound.to_owned() };
+        self.found.has_star_import |= name == "*" && from != Some("dagmar");
+        self.check_name(&name);
+        self.reflect_if(match from {
+            Some("sys") => name == "modules" || name == "*",
+            Some(module) => REFLECTIVE_GLOBALS.contains(&module),
+            None => name != bound && REFLECTIVE_GLOBALS.contains(&full_name),
+        });
+        match self.scopes.last_mut() {
+            Some(scope) => _ = scope.global.insert(bound),
+            None => self.bind(bound),
+        }
+        let is_from_namesake = from.is_some_and(|module| last(module) == name);
+        self.found.imports.push(Import { alias: bound.to_owned(), name, is_from_namesake });
+    }
+
+    fn add_string(&mut self, text: &str) {
+        let names = text.split(['.', ':']);
+        let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
+        if names.clone().all(is_name) {
+            self.found.strings.extend(names.map(str::to_owned));
+        }
+    }
+
+    fn check_name(&mut self, name: &str) {
+        self.reflect_if(REFLECTIVE_NAMES.contains(&name));
+        if POSITION_NAMES.contains(&name) {
+            self.found.reflection = Reflection::LineNumbers;
+        }
+    }
+
+    fn reflect_if(&mut self, condition: bool) {
+        if condition {
+            self.found.reflection = self.found.reflection.max(Reflection::AllDefinitions);
+        }
+    }
+}
+
+impl<'a> Visitor<'a> for Collector<'a> {
+    fn visit_stmt(&mut self, statement: &'a Stmt) {
+        match statement {
+            Stmt::FunctionDef(function) => {
+                self.bind(function.name.as_str());
+                function.decorator_list.iter().for_each(|it| self.visit_decorator(it));
+                function.type_params.iter().for_each(|it| self.visit_type_params(it));
+                self.visit_parameters(&function.parameters);
+                function.returns.iter().for_each(|it| self.visit_expr(it));
+                let body = |this: &mut Self| this.visit_body(&function.body);
+                self.in_function(Some(&function.parameters), body);
+            }
+            Stmt::ClassDef(class) => {
+                self.bind(class.name.as_str());
+                class.decorator_list.iter().for_each(|it| self.visit_decorator(it));
+                class.type_params.iter().for_each(|it| self.visit_type_params(it));
+                class.arguments.iter().for_each(|it| self.visit_arguments(it));
+                self.in_scope(true, |this| this.visit_body(&class.body));
+            }
+            Stmt::Import(import) => import.names.iter().for_each(|it| self.add_import(None, it)),
+            Stmt::ImportFrom(import) => {
+                let module = import.module.as_ref().map_or("", |module| module.as_str());
+                let from = format!("{}{module}", if import.level > 0 { "." } else { "" });
+                import.names.iter().for_each(|alias| self.add_import(Some(&from), alias));
+            }
+            Stmt::Global(global) => {
+                let names = global.names.iter().map(|name| name.as_str());
+                self.found.bound.extend(names.clone().map(str::to_owned));
+                if let Some(scope) = self.scopes.last_mut() {
+                    scope.global.extend(names);
+                }
+            }
+            _ => visitor::walk_stmt(self, statement),
+        }
+    }
+
+    fn visit_expr(&mut self, expression: &'a Expr) {
+        if let Some(path) = path_of(expression) {
+            if expression.as_name_expr().is_some_and(|name| !name.ctx.is_load()) {
+                self.bind(path[0]);
+            }
+            path[1..].iter().for_each(|name| self.check_name(name));
+            return self.add_path(path);
+        }
+        match expression {
+            Expr::Lambda(lambda) => {
+                let parameters = lambda.parameters.as_deref();
+                parameters.into_iter().for_each(|it| self.visit_parameters(it));
+                return self.in_function(parameters, |this| this.visit_expr(&lambda.body));
+            }
+            Expr::ListComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),
+            Expr::SetComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),
+            Expr::Generator(it) => {
+                return self.comprehension(&it.generators, [None, Some(&it.elt)]);
+            }
+            Expr::DictComp(it) => {
+                return self.comprehension(&it.generators, [it.key.as_deref(), Some(&it.value)]);
+            }
+            Expr::Attribute(attribute) => self.check_name(attribute.attr.as_str()),
+            Expr::StringLiteral(string) => self.add_string(string.value.to_str()),
+            Expr::Call(call) if call.arguments.is_empty() && self.scopes.is_empty() => {
+                let name = call.func.as_name_expr();
+                self.reflect_if(name.is_some_and(|it| SCOPE_BUILTINS.contains(&it.id.as_str())));
+            }
+            _ => {}
+        }
+        visitor::walk_expr(self, expression);
+    }
+
+    fn visit_except_handler(&mut self, handler: &'a ExceptHandler) {
+        let ExceptHandler::ExceptHandler(clause) = handler;
+        clause.name.iter().for_each(|name| self.bind(name.as_str()));
+        visitor::walk_except_handler(self, handler);
+    }
+
+    fn visit_pattern(&mut self, pattern: &'a Pattern) {
+        let name = match pattern {
+            Pattern::MatchAs(it) => it.name.as_ref(),
+            Pattern::MatchStar(it) => it.name.as_ref(),
+            Pattern::MatchMapping(it) => it.rest.as_ref(),
+            _ => None,
+        };
+        name.into_iter().for_each(|name| self.bind(name.as_str()));
+        visitor::walk_pattern(self, pattern);
+    }
+}

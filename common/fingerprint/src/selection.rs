@@ -1,0 +1,223 @@
+//! Selects the parts of a step's modules that count.
+//!
+//! Names are matched across all modules, whichever of them defines a name. That errs on the side of
+//! counting, and covers star imports and re-exports.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+
+use crate::outline::{Outline, Part, Role};
+use crate::references::{References, Reflection};
+use crate::syntax::digest;
+use crate::{EntryPoints, Fingerprint};
+
+/// The attributes of a module that lead to all others.
+const NAMESPACE_ATTRIBUTES: [&str; 3] = ["__dict__", "__getattr__", "__getattribute__"];
+
+/// The modules of a step by path; without an outline if the source cannot be analysed.
+type Modules<'a> = [(&'a Path, Option<&'a Outline>)];
+
+pub fn fingerprints(modules: &Modules<'_>, entry: &EntryPoints) -> Vec<Option<Fingerprint>> {
+    let selection = Selection::of(modules, entry);
+    let outlines = modules.iter().map(|(_, outline)| *outline);
+    outlines.map(|outline| selection.fingerprint(outline?)).collect()
+}
+
+/// Why a definition counts.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Reason {
+    /// It is the function of the step.
+    Entry,
+    /// Code that counts refers to it.
+    Reference,
+    /// Its name is in a string, or in a task that may not count. This selects no pipeline.
+    Mention,
+}
+
+struct Selection<'a> {
+    imports: Imports<'a>,
+    /// The parts that count once their name does.
+    deferred: HashMap<&'a str, Vec<&'a Part>>,
+    selected: HashSet<(&'a str, Reason)>,
+    pending: Vec<(&'a str, Reason)>,
+    reflection: Reflection,
+}
+
+impl<'a> Selection<'a> {
+    fn of(modules: &Modules<'a>, entry: &'a EntryPoints) -> Self {
+        let is_known = entry.function.is_some() && modules.iter().all(|(_, it)| it.is_some());
+        let mut this = Selection {
+            imports: Imports::of(modules),
+            deferred: HashMap::new(),
+            selected: HashSet::new(),
+            pending: Vec::from_iter(entry.function.as_deref().map(|name| (name, Reason::Entry))),
+            reflection: if is_known { Reflection::Nothing } else { Reflection::AllDefinitions },
+        };
+        let called = entry.called.iter().filter(|name| Some(*name) != entry.function.as_ref());
+        this.pending.extend(called.map(|name| (name.as_str(), Reason::Reference)));
+        for part in parts(modules) {
+            match &part.role {
+                Role::Common => this.follow(part),
+                Role::Task { name, .. } => {
+                    let (names, _) = this.imports.resolve(&part.references);
+                    let strings = part.references.strings.iter().map(String::as_str);
+                    let others = names.into_iter().chain(strings).filter(|other| other != name);
+                    this.pending.extend(others.map(|other| (other, Reason::Mention)));
+                    this.deferred.entry(name).or_default().push(part);
+                }
+                Role::Pipeline(name) | Role::Launch(name) => {
+                    this.deferred.entry(name).or_default().push(part);
+                }
+                Role::MainBlock => {}
+            }
+        }
+        while let Some((name, reason)) = this.pending.pop() {
+            this.select(name, reason);
+        }
+        if this.reflection != Reflection::Nothing {
+            let all = parts(modules).map(|part| part.references.reflection);
+            this.reflection = all.fold(this.reflection, Reflection::max);
+        }
+        this
+    }
+
+    fn select(&mut self, name: &'a str, reason: Reason) {
+        if !self.selected.insert((name, reason)) {
+            return;
+        }
+        let originals = self.imports.originals.get(name).into_iter().flatten();
+        self.pending.extend(originals.map(|original| (*original, reason)));
+        let parts = self.deferred.remove(name).unwrap_or_default();
+        let (counted, waiting): (Vec<_>, Vec<_>) = parts.iter().partition(|it| self.counts(it));
+        self.deferred.insert(name, waiting);
+        counted.into_iter().for_each(|part| self.follow(part));
+    }
+
+    fn follow(&mut self, part: &'a Part) {
+        let (names, reflection) = self.imports.resolve(&part.references);
+        self.reflection = self.reflection.max(reflection);
+        self.pending.extend(names.into_iter().map(|name| (name, Reason::Reference)));
+        // The strings of a task have been followed already.
+        if !matches!(part.role, Role::Task { .. }) {
+            let strings = part.references.strings.iter();
+            self.pending.extend(strings.map(|name| (name.as_str(), Reason::Mention)));
+        }
+    }
+
+    fn is_selected(&self, name: &str, reasons: [Reason; 2]) -> bool {
+        reasons.into_iter().any(|reason| self.selected.contains(&(name, reason)))
+    }
+
+    /// Whether a task counts for more than being the function of the step.
+    fn is_named(&self, task: &str) -> bool {
+        self.reflection != Reflection::Nothing
+            || self.is_selected(task, [Reason::Reference, Reason::Mention])
+    }
+
+    fn counts(&self, part: &Part) -> bool {
+        let is_reached = |name| self.is_selected(name, [Reason::Entry, Reason::Reference]);
+        self.reflection != Reflection::Nothing
+            || match &part.role {
+                Role::Common => true,
+                Role::Task { name, .. } => is_reached(name) || self.is_named(name),
+                Role::Pipeline(name) | Role::Launch(name) => is_reached(name),
+                Role::MainBlock => false,
+            }
+    }
+
+    fn fingerprint(&self, outline: &Outline) -> Option<Fingerprint> {
+        if self.reflection == Reflection::LineNumbers {
+            return None;
+        }
+        let (mut definitions, mut rest) = (Vec::new(), Vec::new());
+        for part in &outline.parts {
+            let counts = self.counts(part);
+            let (name, hash) = match &part.role {
+                Role::Task { name, without_options } if !self.is_named(name) => {
+                    (name, *without_options)
+                }
+                Role::Task { name, .. } | Role::Pipeline(name) => (name, part.digest),
+                _ => {
+                    rest.extend(counts.then_some(Entry::Statement(part.digest.0)));
+                    continue;
+                }
+            };
+            // An import fails without the name.
+            if counts || self.imports.required.contains(name.as_str()) {
+                rest.push(Entry::Definition(name));
+            }
+            definitions.extend(counts.then(|| (name.clone(), hash)));
+        }
+        Some(Fingerprint { definitions, rest: digest(&rest) })
+    }
+}
+
+#[derive(Hash)]
+enum Entry<'a> {
+    Statement([u8; 32]),
+    Definition(&'a str),
+}
+
+/// What the import statements of all modules say about names.
+#[derive(Default)]
+struct Imports<'a> {
+    /// The names for which an alias may stand.
+    originals: HashMap<&'a str, Vec<&'a str>>,
+    /// The names that common code imports.
+    required: HashSet<&'a str>,
+    /// The names of the project's modules and packages.
+    modules: HashSet<&'a str>,
+    /// The variables that may hold one of these.
+    module_variables: HashSet<&'a str>,
+}
+
+impl<'a> Imports<'a> {
+    fn of(modules: &Modules<'a>) -> Self {
+        let paths = modules.iter().map(|(path, _)| *path);
+        let directories = paths.clone().flat_map(|path| path.parent().into_iter().flatten());
+        let packages: HashSet<&str> = directories.filter_map(|name| name.to_str()).collect();
+        let mut this = Imports { modules: packages.clone(), ..Imports::default() };
+        this.modules.extend(paths.filter_map(|path| path.file_stem()?.to_str()));
+        let mut aliases: HashMap<&str, Vec<&str>> = HashMap::new();
+        for part in parts(modules) {
+            for import in &part.references.imports {
+                let (alias, name) = (import.alias.as_str(), import.name.as_str());
+                this.originals.entry(alias).or_default().push(name);
+                this.required.extend(matches!(part.role, Role::Common).then_some(name));
+                if !import.is_from_namesake || packages.contains(name) {
+                    aliases.entry(name).or_default().push(alias);
+                }
+            }
+        }
+        let mut pending = Vec::from_iter(this.modules.iter().copied());
+        while let Some(name) = pending.pop() {
+            let found = aliases.remove(name).unwrap_or_default();
+            this.module_variables.extend(&found);
+            pending.extend(found);
+        }
+        this
+    }
+
+    /// The top-level names that code refers to, and what else it can see. The attribute in
+    /// `model.fit` is not such a name, unless `model` is a module of the project.
+    fn resolve(&self, references: &'a References) -> (Vec<&'a str>, Reflection) {
+        let (mut names, mut reflection) = (Vec::new(), references.reflection);
+        for path in &references.paths {
+            let is_module = |(index, name): &(usize, &String)| {
+                self.module_variables.contains(name.as_str())
+                    || *index > 0 && self.modules.contains(name.as_str())
+            };
+            let depth = path.iter().enumerate().take_while(is_module).count();
+            names.extend(path.iter().take(depth + 1).map(String::as_str));
+            // Whoever gets a module as a value can take anything from it.
+            if depth > 0 && path.get(depth).is_none_or(|it| NAMESPACE_ATTRIBUTES.contains(&&**it)) {
+                reflection = reflection.max(Reflection::AllDefinitions);
+            }
+        }
+        (names, reflection)
+    }
+}
+
+fn parts<'a>(modules: &Modules<'a>) -> impl Iterator<Item = &'a Part> {
+    modules.iter().filter_map(|(_, outline)| *outline).flat_map(|outline| &outline.parts)
+}

@@ -1,0 +1,86 @@
+//! Parses untrusted source, and hashes syntax trees.
+
+use std::hash::{Hash, Hasher};
+
+use dagmar_common::ids::Digest;
+use ruff_python_ast::visitor::{Visitor, walk_expr};
+use ruff_python_ast::{Expr, Stmt};
+use sha2::{Digest as _, Sha256};
+
+use crate::SOURCE_BYTES_MAX;
+
+/// The parser limits nested brackets and blocks, but not chains such as `1 + 1 + …`.
+const DEPTH_MAX: usize = 400;
+const STACK_BYTES: usize = 16 << 20;
+/// Dropping such a chain recurses once for each of its links. Untouched stack costs no memory.
+const STACK_BYTES_PER_SOURCE_BYTE: usize = 256;
+
+/// Calls `visit` with the statements of a module, on a stack that allows recursion over them.
+/// None unless the tree certainly has the meaning that Python gives to the source.
+pub fn with_statements<T>(source: &[u8], visit: impl FnOnce(&[Stmt]) -> T) -> Option<T> {
+    let text = str::from_utf8(source).ok().filter(|it| it.len() as u64 <= SOURCE_BYTES_MAX)?;
+    if text.contains('\0') || declares_other_encoding(text) || may_have_surrogates(text) {
+        return None;
+    }
+    stacker::grow(STACK_BYTES + text.len() * STACK_BYTES_PER_SOURCE_BYTE, || {
+        let parsed = ruff_python_parser::parse_module(text).ok()?;
+        let mut depth = Depth::default();
+        depth.visit_body(parsed.suite());
+        (!depth.is_exceeded).then(|| visit(parsed.suite()))
+    })
+}
+
+/// PEP 263: a comment in the first two lines can change the meaning of every string.
+fn declares_other_encoding(text: &str) -> bool {
+    let lines = text.lines().take(2).filter_map(|line| line.split_once('#'));
+    let mut declared = lines.flat_map(|(_, comment)| comment.split("coding").skip(1));
+    declared.any(|rest| {
+        let Some(rest) = rest.strip_prefix([':', '=']) else { return false };
+        let is_name = |c: &char| c.is_alphanumeric() || "-_.".contains(*c);
+        let name: String = rest.trim_start().chars().take_while(is_name).collect();
+        !matches!(&*name.to_lowercase(), "utf-8" | "utf_8" | "utf8")
+    })
+}
+
+/// The parser gives all escapes from `\ud800` to `\udfff` the same value.
+fn may_have_surrogates(text: &str) -> bool {
+    ["\\ud", "\\uD", "\\U0000d", "\\U0000D"].iter().any(|escape| text.contains(escape))
+}
+
+#[derive(Default)]
+struct Depth {
+    current: usize,
+    is_exceeded: bool,
+}
+
+impl Visitor<'_> for Depth {
+    fn visit_expr(&mut self, expr: &Expr) {
+        self.is_exceeded |= self.current == DEPTH_MAX;
+        if !self.is_exceeded {
+            self.current += 1;
+            walk_expr(self, expr);
+            self.current -= 1;
+        }
+    }
+}
+
+/// `Hash` feeds unequal values as different bytes. Another compiler or parser may feed other bytes
+/// for the same value, which costs one rerun of the steps whose modules have also been edited.
+pub fn digest(value: &impl Hash) -> Digest {
+    struct Sink(Sha256);
+
+    impl Hasher for Sink {
+        fn write(&mut self, bytes: &[u8]) {
+            self.0.update(bytes);
+        }
+
+        fn finish(&self) -> u64 {
+            let hash: [u8; 32] = self.0.clone().finalize().into();
+            u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
+        }
+    }
+
+    let mut sink = Sink(Sha256::new());
+    value.hash(&mut sink);
+    Digest(sink.0.finalize().into())
+}

@@ -1,0 +1,114 @@
+//! The Python modules in a trace, which count by their fingerprints (decision 0071).
+
+use std::ffi::OsStr;
+
+use bincode::{Decode, Encode};
+
+use dagmar_fingerprint::{
+    EntryPoints, Fingerprint, Fingerprints, ImportedModule, SOURCE_BYTES_MAX, fingerprints,
+};
+
+use super::{Change, FileView, Input, Observation, TracedPath};
+use crate::BlobSource;
+use crate::tree::{ContentReader, Tree};
+
+/// A step with more Python files probably treats them as data, and counts by their bytes.
+const MODULES_MAX: usize = 2_000;
+
+/// The Python code of the project that a step has imported or read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TracedCode {
+    entry: EntryPoints,
+    /// Sorted by path. Without a fingerprint, a module counts by its bytes.
+    modules: Vec<(TracedPath, Option<Fingerprint>)>,
+}
+
+impl TracedCode {
+    /// `inputs` are sorted. `is_installed` recognizes the files of packages inside the project.
+    pub fn of(
+        entry: EntryPoints,
+        inputs: &[Input],
+        view: &dyn FileView,
+        mut is_installed: impl FnMut(&TracedPath) -> bool,
+    ) -> TracedCode {
+        let (mut modules, mut are_only_imported) = (Vec::new(), Vec::new());
+        for same in inputs.chunk_by(|a, b| a.path == b.path) {
+            let Some(Input { path, observed }) = same.last() else { continue };
+            let is_source = || path.as_path().extension() == Some(OsStr::new("py"));
+            let hash = match observed {
+                Observation::Module(hash) => Some(*hash),
+                // Another loader may have imported it, and then it can name tasks.
+                Observation::State(state) if path.is_in_project() && is_source() => {
+                    state.hash().filter(|_| !is_installed(path))
+                }
+                _ => None,
+            };
+            if let Some(hash) = hash {
+                modules.push(ImportedModule { path: path.as_path(), hash });
+                are_only_imported
+                    .push(same.len() == 1 && matches!(observed, Observation::Module(_)));
+            }
+        }
+        if !are_only_imported.contains(&true) || modules.len() > MODULES_MAX {
+            return TracedCode::default();
+        }
+        let found = fingerprints_in(view, &modules, &entry);
+        let found =
+            found.iter().zip(are_only_imported).map(|(it, counts)| it.clone().filter(|_| counts));
+        let paths = modules.iter().map(|module| TracedPath::new(module.path));
+        TracedCode { entry, modules: paths.zip(found).collect() }
+    }
+
+    pub fn fingerprint(&self, path: &TracedPath) -> Option<&Fingerprint> {
+        self.modules[self.index_of(path)?].1.as_ref()
+    }
+
+    /// The fingerprints that the same step would have with the modules of a view.
+    pub(super) fn current(&self, view: &dyn FileView) -> Fingerprints {
+        let modules = self.modules.iter().map(|(path, _)| {
+            // No source has the default hash, so a missing module makes all definitions count.
+            let hash = view.module(path).and_then(|state| state.hash());
+            ImportedModule { path: path.as_path(), hash: hash.unwrap_or_default() }
+        });
+        fingerprints_in(view, &Vec::from_iter(modules), &self.entry)
+    }
+
+    /// What has changed in a module whose bytes have. None if its bytes count.
+    pub(super) fn changes<'f>(
+        &self,
+        path: &TracedPath,
+        current: impl FnOnce() -> &'f Fingerprints,
+    ) -> Option<Vec<Change>> {
+        let (old, new) = (self.fingerprint(path)?, current()[self.index_of(path)?].as_ref()?);
+        let pairs = old.definitions.iter().zip(&new.definitions);
+        let edited = pairs.filter(|(old, new)| old.0 == new.0 && old.1 != new.1);
+        let mut changes: Vec<_> =
+            edited.map(|((name, _), _)| Change::Redefined(path.clone(), name.clone())).collect();
+        if old.rest != new.rest || changes.is_empty() && old != new {
+            changes.push(Change::Modified(path.clone()));
+        }
+        Some(changes)
+    }
+
+    fn index_of(&self, path: &TracedPath) -> Option<usize> {
+        self.modules.binary_search_by(|(other, _)| other.cmp(path)).ok()
+    }
+}
+
+fn fingerprints_in(
+    view: &dyn FileView,
+    modules: &[ImportedModule<'_>],
+    entry: &EntryPoints,
+) -> Fingerprints {
+    fingerprints(modules, entry, &|module| view.source(&TracedPath::new(module.path), module.hash))
+}
+
+/// The source of a module in a snapshot, for [`FileView::source`].
+pub fn stored_source(
+    blobs: &dyn BlobSource,
+    snapshot: &Tree,
+    path: &TracedPath,
+) -> Option<Vec<u8>> {
+    let content = snapshot.get(path.as_path())?.content()?;
+    (content.size <= SOURCE_BYTES_MAX).then(|| ContentReader::new(blobs).read(content).ok())?
+}
