@@ -10,6 +10,7 @@ from dagmar.authoring.context import BUILDER
 from dagmar.authoring.options import NestedOptions, PipelineOptions, check_options
 from dagmar.authoring.tasks import Decorated, check_decorator
 from dagmar.errors import PipelineError
+from dagmar.runtime import tracing
 from dagmar.runtime.values import Encoder, Link
 
 R = TypeVar("R")
@@ -46,6 +47,7 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
         return signature_of(self.function)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        tracing.called(self)
         builder = BUILDER.get()
         result: R
         if builder is None:
@@ -65,6 +67,7 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
         """Builds the graph, and checks and encodes the arguments that are given."""
         from dagmar.authoring import documents
 
+        tracing.called(self)
         return documents.define(self, arguments, inline)
 
     def run(self, /, *args: Any, **kwargs: Any) -> Run:

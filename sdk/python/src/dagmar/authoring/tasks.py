@@ -13,6 +13,7 @@ from dagmar.authoring.context import BUILDER
 from dagmar.authoring.mappable import Mappable
 from dagmar.authoring.options import CallOptions, TaskOptions, check_options, merge
 from dagmar.errors import PipelineError
+from dagmar.runtime import tracing
 
 R = TypeVar("R")
 
@@ -122,6 +123,7 @@ class TaskFunction(Decorated, Generic[P, R]):
         return self.function
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        tracing.called(self)
         arguments = self._arguments(args, kwargs)
         builder = BUILDER.get()
         result: R
@@ -200,6 +202,7 @@ class _Constructor:
         return self._owner.__init__  # type: ignore[misc]
 
     def __call__(self, cls: type, /, *args: Any, **kwargs: Any) -> Any:
+        tracing.called(cls)
         if BUILDER.get() is not None:
             return _class_task(cls, self._options, *args, **kwargs)
         new: Any = self._original or super(self._owner, cls).__new__  # type: ignore[arg-type]
