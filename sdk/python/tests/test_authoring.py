@@ -271,7 +271,7 @@ def test_only_plain_mismatches_are_errors(given: Any, expected: Any, fits: bool)
 
 def test_mypy_finds_wiring_mistakes(project: Project) -> None:
     project.copy_fixture("authoring/typed.py")
-    project.write("mypy.ini", "[mypy]\nplugins = dagmar.mypy\nfollow_imports = silent\n")
+    project.write("mypy.ini", "[mypy]\nplugins = dagmar.mypy_plugin\nfollow_imports = silent\n")
     env = {"MYPYPATH": str(SDK / "src")}
     output = project.python("-m", "mypy", "--strict", "typed.py", check=False, env=env).stdout
     found = {int(line.split(":")[1]) for line in output.splitlines() if ": error:" in line}

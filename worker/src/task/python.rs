@@ -69,7 +69,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "compat/steps.py",
     "errors.py",
     "files.py",
-    "mypy.py",
+    "mypy_plugin.py",
     "names.py",
     "runtime/__init__.py",
     "runtime/calls.py",

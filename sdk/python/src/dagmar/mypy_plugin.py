@@ -1,4 +1,4 @@
-"""A mypy plugin that declares `map` and `options` on class tasks: `plugins = dagmar.mypy`.
+"""A mypy plugin that declares `map` and `options` on class tasks: `plugins = dagmar.mypy_plugin`.
 
 mypy ignores what class decorators return. Nothing else needs the plugin.
 """
