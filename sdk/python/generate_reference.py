@@ -22,18 +22,28 @@ The classes and functions of the `dagmar` package. For an introduction, see
 [Python pipelines](../guides/python-pipelines.md) and [Python steps](../guides/python-steps.md).
 """
 
-#: The option classes, each with the schema definition that describes its keys.
-OPTIONS = {
-    "StepOptions": "task",
-    "TaskOptions": "task",
-    "PythonOptions": "task",
-    "ShellOptions": "task",
-    "NotebookOptions": "task",
-    "CompositeOptions": "map",
+#: The sections of the page, each with the modules or subpackages that it describes.
+SECTIONS = {
+    "Tasks and pipelines": ("authoring", "files.py"),
+    "Runs": ("client",),
+    "Inside a step": ("runtime",),
+    "Errors": ("errors.py",),
+    "Magnus and runnable": ("compat",),
 }
 
-EXCEPTIONS = ("Error", "NotFound", "PipelineError", "RunFailed")
-UNDOCUMENTED_METHODS = ("document", "why")
+#: The option classes, each with the schema definition that describes its keys.
+OPTIONS = {
+    "TaskDefaults": "task",
+    "TaskOptions": "task",
+    "CallOptions": "task",
+    "PipelineOptions": "pipeline",
+    "MapOptions": "map",
+    "RunOptions": None,
+}
+
+#: Classes whose instances come from Dagmar.
+NOT_CONSTRUCTED = ("PipelineFunction", "RunFailed", "RunList", "RunStep", "TaskFunction")
+UNDOCUMENTED_METHODS = ("define", "document", "why")
 
 
 def parse(path):
@@ -44,27 +54,47 @@ def has_decorator(node, name):
     return any(getattr(decorator, "id", "") == name for decorator in node.decorator_list)
 
 
-def read_definitions():
-    """The top-level classes and functions of the package, by name."""
+def read_definitions(modules):
+    """The top-level classes and functions of some modules or subpackages, by name."""
     definitions = {}
-    for path in sorted(PACKAGE.rglob("[a-z]*.py")):
+    paths = (
+        path for it in modules for path in [PACKAGE / it, *sorted((PACKAGE / it).glob("*.py"))]
+    )
+    for path in filter(Path.is_file, paths):
         for node in parse(path):
             is_definition = isinstance(node, (ast.ClassDef, ast.FunctionDef))
             if is_definition and not has_decorator(node, "overload"):
-                definitions.setdefault(node.name, node)
+                definitions[path, node.name] = node
     return definitions
 
 
 def read_exports():
-    for node in parse(PACKAGE / "__init__.py"):
-        if isinstance(node, ast.Assign) and node.targets[0].id == "__all__":
-            return ast.literal_eval(node.value)
-    raise LookupError("the package has no __all__")
+    """The file that defines each public name."""
+    body = parse(PACKAGE / "__init__.py")
+    nodes = [it for node in body for it in (node.body if isinstance(node, ast.If) else [node])]
+    return {
+        alias.name: PACKAGE.parent / f"{node.module.replace('.', '/')}.py"
+        for node in nodes
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("dagmar.")
+        for alias in node.names
+    }
+
+
+def instance_call(path, name):
+    """For `name = Class()`: the class's `__call__` under that name."""
+    body = parse(path)
+    assigned = next(it for it in body if isinstance(it, ast.Assign) and it.targets[0].id == name)
+    cls = next(it for it in body if getattr(it, "name", "") == assigned.value.func.id)
+    call = [it for it in cls.body if getattr(it, "name", "") == "__call__"][-1]
+    call.name = name
+    del (call.args.posonlyargs or call.args.args)[0]
+    return call
 
 
 def read_schema():
     command = [os.environ.get("DAGMAR_BIN", "dagmar"), "compile", "--schema"]
-    return json.loads(subprocess.check_output(command))["definitions"]
+    schema = json.loads(subprocess.check_output(command))
+    return {"pipeline": schema, **schema["definitions"]}
 
 
 def constructor(definitions, cls):
@@ -73,8 +103,13 @@ def constructor(definitions, cls):
         for node in cls.body:
             if getattr(node, "name", "") in ("__init__", "__new__"):
                 return node
-        cls = definitions.get(getattr(cls.bases[0], "id", "")) if cls.bases else None
+        cls = base_of(definitions, cls)
     return None
+
+
+def base_of(definitions, cls):
+    name = getattr(cls.bases[0], "id", "") if cls.bases else ""
+    return next((node for node in definitions.values() if node.name == name), None)
 
 
 def arguments(function, skip):
@@ -131,19 +166,18 @@ def link(name):
     return f"[{name}](#{name.lower()})"
 
 
-def class_section(definitions, name):
-    cls = definitions[name]
+def class_section(definitions, cls):
     function = constructor(definitions, cls)
-    yield f"\n### {name}\n"
-    if function:
-        yield signature(name, arguments(function, skip=1))
+    yield f"\n### {cls.name}\n"
+    if function and cls.name not in NOT_CONSTRUCTED:
+        yield signature(cls.name, arguments(function, skip=1))
     yield f"\n{docstring(cls)}\n"
-    options = function and function.args.kwarg and function.args.kwarg.annotation
-    if isinstance(options, ast.Subscript):
-        yield f"\nFor `options`, see {link(ast.unparse(options.slice))}.\n"
-    if name in ("Pipeline", "Run", "Step"):
+    rows = [*member_rows(cls)]
+    while cls.name in (*NOT_CONSTRUCTED, "Decorated") and (cls := base_of(definitions, cls)):
+        rows += member_rows(cls)
+    if rows:
         yield "\n| Member | Description |\n|---|---|\n"
-        yield from member_rows(cls)
+        yield from rows
 
 
 def member_rows(cls):
@@ -178,41 +212,31 @@ def options_section(cls, schema):
             yield f"| `{key}` | {annotation} | {table_cell(text[0].upper() + text[1:])} |\n"
 
 
-def type_aliases():
-    yield "\n| Type | Definition |\n|---|---|\n"
-    for block in parse(PACKAGE / "compat/steps.py"):
-        for node in block.body if isinstance(block, ast.If) else []:
-            if isinstance(node, ast.Assign) and isinstance(node.value, ast.Subscript):
-                definition = ast.unparse(node.value).replace("'", "")
-                yield f"| `{node.targets[0].id}` | {table_cell(f'`{definition}`')} |\n"
-
-
 def function_section(function):
     result = f" -> {ast.unparse(function.returns)}" if function.returns else ""
     yield f"\n### {function.name}\n"
     yield signature(function.name, arguments(function, skip=0), result)
     yield f"\n{docstring(function)}\n"
+    options = function.args.kwarg and function.args.kwarg.annotation
+    if isinstance(options, ast.Subscript) and ast.unparse(options.slice) in OPTIONS:
+        yield f"\nFor `options`, see {link(ast.unparse(options.slice))}.\n"
 
 
 def page():
-    definitions, exports, schema = read_definitions(), read_exports(), read_schema()
+    exports, schema = read_exports(), read_schema()
     yield HEADER
-    yield "\n## Classes\n"
-    for name in exports:
-        if isinstance(definitions[name], ast.ClassDef) and name not in EXCEPTIONS:
-            yield from class_section(definitions, name)
+    for title, modules in SECTIONS.items():
+        definitions = read_definitions(modules)
+        yield f"\n## {title}\n"
+        for name, path in sorted(exports.items()):
+            if path.relative_to(PACKAGE).parts[0] in modules:
+                node = definitions.get((path, name)) or instance_call(path, name)
+                is_class = isinstance(node, ast.ClassDef)
+                yield from class_section(definitions, node) if is_class else function_section(node)
     yield "\n## Options\n"
-    for name in [*OPTIONS, "RunOptions"]:
-        yield from options_section(definitions[name], schema)
-    yield "\n## Types\n"
-    yield from type_aliases()
-    yield "\n## Functions\n"
-    for name in exports:
-        if isinstance(definitions[name], ast.FunctionDef):
-            yield from function_section(definitions[name])
-    yield "\n## Exceptions\n\n| Exception | Meaning |\n|---|---|\n"
-    for name in EXCEPTIONS:
-        yield f"| `{name}` | {table_cell(docstring(definitions[name]))} |\n"
+    classes = {node.name: node for node in read_definitions(["authoring", "client"]).values()}
+    for name in OPTIONS:
+        yield from options_section(classes[name], schema)
 
 
 if __name__ == "__main__":

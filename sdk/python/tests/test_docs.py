@@ -22,7 +22,7 @@ def test_reference_is_up_to_date(project: Project, request: pytest.FixtureReques
 def test_program_in_the_readme_runs(project: Project) -> None:
     [program] = programs((SDK / "README.md").read_text("utf-8"))
     project.write("program.py", program)
-    assert project.python("program.py").stdout == "3\n"
+    assert project.python("program.py").stdout == "6\n"
 
 
 @pytest.mark.parametrize(
