@@ -1,6 +1,6 @@
 //! Shows a run on the terminal until it ends, and reports its result.
 
-use std::io::{BufWriter, ErrorKind, IsTerminal, Stdout, Write};
+use std::io::{BufWriter, IsTerminal, Stdout, Write};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, at, never, select};
@@ -24,6 +24,7 @@ use crate::options::{OutputFormat, VerbosityArguments};
 use crate::render::cache_report::CacheReport;
 use crate::render::failed_items::FailedItems;
 use crate::render::failure_report::Failures;
+use crate::render::live_writer::{self, LiveWriter, RedrawMode};
 use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::unstored_files::UnstoredFiles;
@@ -200,7 +201,9 @@ fn show(
     };
     let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
-    let mut output = StepOutput::open(service, run, has_output)?;
+    // The display shows the progress bars of steps above its own lines.
+    let mode = if is_drawn { RedrawMode::Never } else { RedrawMode::of(session.out) };
+    let mut output = StepOutput::open(service, run, has_output, mode)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
     loop {
@@ -220,9 +223,10 @@ fn show(
                 let has_ended = matches!(change, RunChange::Ended { .. });
                 if has_ended {
                     display.clear();
-                    output.print_rest();
+                    output.print_rest(display);
                 }
                 if has_lines && let Some(line) = events::line(run, &change) {
+                    output.erase_bars();
                     session.hint(&line);
                 }
                 if has_ended {
@@ -239,20 +243,19 @@ fn show(
                 };
                 interrupt_count += 1;
                 display.clear();
+                output.erase_bars();
                 stop(session, run, foreground, interrupt_count)?;
             }
             recv(notices) -> notice => match notice {
                 Ok(notice) => {
                     display.clear();
+                    output.erase_bars();
                     session.notices().info(notice);
                 }
                 // The engine is stopping, and the stream of changes reports why.
                 Err(_) => notices = never(),
             },
-            recv(output.fragments) -> fragment => {
-                display.clear();
-                output.print(fragment.ok());
-            }
+            recv(output.fragments) -> fragment => output.print(fragment.ok(), display),
             recv(timeout) -> _ => {
                 // An ended run is reported however short the timeout is.
                 if service.summary(run)?.status != RunStatus::Running {
@@ -315,7 +318,10 @@ fn report_end(
     let printed = match options.format {
         _ if !options.has_result => Ok(()),
         OutputFormat::Table if is_quiet => print_line(run),
-        OutputFormat::Table => print_line(progress::end_line(&summary, &session.out)),
+        OutputFormat::Table => {
+            let end = progress::end_line(&summary, &session.out);
+            print_lines(std::iter::once(end).chain(result_line(session, run)))
+        }
         OutputFormat::Json if is_quiet => Ok(()),
         OutputFormat::Json => {
             session.hint(&progress::end_line(&summary, &session.err));
@@ -361,6 +367,12 @@ fn report_end(
     }
 }
 
+/// The run has ended as reported even if its log cannot be read.
+fn result_line(session: &Session, run: &RunId) -> Option<String> {
+    let run_log = session.service.run_log(run).ok()?;
+    render::runs::result(&run_log.record, &run_log.graph).map(|result| format!("  result {result}"))
+}
+
 /// The command that retries a failed run. `unknown_step` is a step that may have run, and runs
 /// again only if it is named.
 pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
@@ -399,41 +411,74 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
 struct StepOutput {
     fragments: Receiver<Result<LogFragment, Error>>,
     is_open: bool,
-    printer: OutputPrinter<BufWriter<Stdout>>,
+    /// Collects the text that is final, so that the display is removed only if there is any.
+    printer: OutputPrinter<Vec<u8>>,
+    out: LiveWriter<BufWriter<Stdout>>,
 }
 
 impl StepOutput {
-    fn open(runs: &dyn RunService, run: &RunId, is_enabled: bool) -> Result<StepOutput, Error> {
+    fn open(
+        runs: &dyn RunService,
+        run: &RunId,
+        is_enabled: bool,
+        mode: RedrawMode,
+    ) -> Result<StepOutput, Error> {
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let fragments = if is_enabled { runs.logs(run, query)? } else { never() };
         let is_terminal = std::io::stdout().is_terminal();
         let style = OutputStyle { is_terminal, ..OutputStyle::default() };
-        let printer = OutputPrinter::new(stdout(), style);
-        Ok(StepOutput { fragments, is_open: is_enabled, printer })
+        let (printer, out) =
+            (OutputPrinter::new(Vec::new(), style), LiveWriter::new(stdout(), mode));
+        Ok(StepOutput { fragments, is_open: is_enabled, printer, out })
     }
 
     /// Prints one fragment; None if there are no more. If stdout is closed, the run continues.
-    fn print(&mut self, fragment: Option<Result<LogFragment, Error>>) {
-        let printed = match fragment {
-            Some(Ok(fragment)) => self.printer.print(&fragment, &mut |_| {}),
-            // Unreadable output is reported by `logs`, with all details.
-            Some(Err(_)) => Ok(()),
-            None => Err(ErrorKind::BrokenPipe.into()),
-        };
-        let is_last = self.fragments.is_empty();
-        if printed.and_then(|()| if is_last { self.printer.flush() } else { Ok(()) }).is_err() {
+    fn print(
+        &mut self,
+        fragment: Option<Result<LogFragment, Error>>,
+        display: &mut ProgressDisplay<'_>,
+    ) {
+        let is_end = fragment.is_none();
+        if self.write(fragment, display).is_err() || is_end {
             (self.fragments, self.is_open) = (never(), false);
+            display.bars.clear();
         }
     }
 
+    fn write(
+        &mut self,
+        fragment: Option<Result<LogFragment, Error>>,
+        display: &mut ProgressDisplay<'_>,
+    ) -> std::io::Result<()> {
+        match fragment {
+            Some(Ok(fragment)) => self.printer.print(&fragment, &mut |_| {})?,
+            // Unreadable output is reported by `logs`, with all details.
+            Some(Err(_)) => {}
+            None => self.printer.finish()?,
+        }
+        let text = std::mem::take(self.printer.writer());
+        if !text.is_empty() {
+            display.clear();
+            self.out.write_all(&text)?;
+        }
+        if self.fragments.is_empty() {
+            display.bars = self.printer.live_lines().collect();
+            self.out.draw(display.bars.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Makes room for a line on stderr. A closed stdout shows at the next fragment.
+    fn erase_bars(&mut self) {
+        let _ = self.out.flush();
+    }
+
     /// Prints what is left once the run has ended.
-    fn print_rest(&mut self) {
+    fn print_rest(&mut self, display: &mut ProgressDisplay<'_>) {
         while self.is_open {
             let fragment = self.fragments.recv();
-            self.print(fragment.ok());
+            self.print(fragment.ok(), display);
         }
-        // Ignore a closed stdout: nobody is reading it.
-        let _ = self.printer.finish();
     }
 }
 
@@ -442,6 +487,8 @@ struct ProgressDisplay<'a> {
     session: &'a Session,
     run: &'a RunId,
     view: ProgressView,
+    /// The lines that steps are redrawing.
+    bars: Vec<String>,
     failed_items: FailedItems,
     has_listed_failures: bool,
     eta: Option<Eta>,
@@ -458,6 +505,7 @@ impl<'a> ProgressDisplay<'a> {
             session,
             run,
             view: ProgressView::default(),
+            bars: Vec::new(),
             failed_items: FailedItems::default(),
             has_listed_failures: false,
             eta: None,
@@ -495,7 +543,10 @@ impl<'a> ProgressDisplay<'a> {
 
     fn redraw(&mut self) -> Result<(), Error> {
         let service = &self.session.service;
-        let progress = match service.progress(self.run, progress::steps_that_fit(&self.screen())) {
+        let screen = self.screen();
+        let mut lines = live_writer::fitted(self.bars.iter().cloned(), &screen);
+        let below = Screen { height: screen.height - lines.len(), ..screen };
+        let progress = match service.progress(self.run, progress::steps_that_fit(&below)) {
             // Keep the last display until the coordinator is back or the change stream ends.
             Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
@@ -505,10 +556,9 @@ impl<'a> ProgressDisplay<'a> {
             self.eta = service.eta(self.run).unwrap_or_default();
             self.eta_due = Instant::now() + ETA_INTERVAL;
         }
-        let screen = self.screen();
         let failures = self.failed_items.take_lines(&screen);
         self.has_listed_failures |= !failures.is_empty();
-        let lines = self.view.lines(progress, self.eta, clock::wall(), &screen);
+        lines.extend(self.view.lines(progress, self.eta, clock::wall(), &below));
         self.replace(&failures, lines, &screen);
         Ok(())
     }

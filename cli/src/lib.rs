@@ -34,7 +34,10 @@ pub fn main() -> ExitCode {
     commands::complete_if_requested();
     let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
-        Err(error) => return usage::report(&error),
+        Err(error) => {
+            let help = commands::pipeline_help::print_if_requested(&error);
+            return help.map_or_else(|| usage::report(error), ExitCode::from);
+        }
     };
     // Daemons set up their own logging, even without DAGMAR_LOG.
     if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {

@@ -18,6 +18,8 @@ use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::web_ui::UiBackend;
 use dagmar_standalone::{Project, StandaloneBackend};
 use dagmar_submission::SubmissionBuilder;
+use dagmar_submission::python::{PythonLoader, PythonRuntime};
+use dagmar_worker::task::python::{PythonSdk, shared_library_dir};
 
 use crate::failure::Failure;
 use crate::options::ColorChoice;
@@ -39,6 +41,7 @@ pub struct Session {
     pub directory: StandaloneBackend,
     /// The bundle that the service reads, if any.
     pub bundle: Option<Arc<OpenBundle>>,
+    pub python: Arc<PythonLoader>,
     pub color: ColorChoice,
     pub out: Screen,
     pub err: Screen,
@@ -92,6 +95,7 @@ impl Session {
             project,
             directory,
             bundle: None,
+            python: Arc::new(PythonLoader::new(install_python)),
             color,
             out: Screen::stdout(color),
             err: Screen::stderr(color),
@@ -149,6 +153,7 @@ impl Session {
     /// Builds submissions for the service from the project's working tree.
     pub fn submission_builder(&self) -> SubmissionBuilder<'_> {
         SubmissionBuilder::new(&*self.service, self.project.dir(), self.stderr.with_bar(self.err))
+            .with_python(&self.python)
     }
 
     /// Prints the warnings about a pipeline on stderr.
@@ -236,6 +241,14 @@ impl Stderr {
             }
         })
     }
+}
+
+/// The interpreter and the SDK that local steps use.
+fn install_python(fallback: &Path) -> std::io::Result<PythonRuntime> {
+    let environment: Vec<_> = std::env::vars_os().collect();
+    let shared = shared_library_dir(&environment);
+    let sdk = PythonSdk::install(fallback, shared.as_deref(), &environment)?;
+    Ok(PythonRuntime { interpreter: sdk.default_interpreter(), library: sdk.library().to_owned() })
 }
 
 /// Buffered stdout, for the command's result only.

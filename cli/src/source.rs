@@ -14,7 +14,7 @@ use crate::single_command::{self, InlinePipeline};
 
 /// The name that stands for stdin on the command line.
 pub const STDIN: &str = "-";
-const DEFAULT_FILES: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
+const DEFAULT_FILES: [&str; 3] = ["pipeline.yaml", "pipeline.yml", "pipeline.py"];
 
 pub fn read_stdin() -> Result<String, Error> {
     // The compiler rejects longer input.
@@ -24,24 +24,37 @@ pub fn read_stdin() -> Result<String, Error> {
     })
 }
 
-pub fn is_notebook(file: &Path) -> bool {
-    file.extension().is_some_and(|extension| extension == "ipynb")
+/// The pipeline of one step that an argument such as `report:load` or `report.ipynb` stands for.
+pub fn function(session: &Session, argument: &Path) -> Option<InlinePipeline> {
+    let is_notebook = argument.extension().is_some_and(|extension| extension == "ipynb");
+    // Any other file is a pipeline, even if its name looks like a function.
+    let is_pipeline =
+        PipelineFile::python(argument).is_some() || session.project.root().join(argument).exists();
+    single_command::function(argument.to_str().filter(|_| is_notebook || !is_pipeline)?)
 }
 
-pub fn function(path: &Path) -> Option<InlinePipeline> {
-    single_command::function(path.to_str()?)
+/// Whether an argument names an existing file, or a pipeline in an existing program.
+pub fn is_file(argument: &Path) -> bool {
+    parse(argument).path().is_file()
 }
 
-/// Collects the pipeline file and all sources of parameters. `verb` is the command, for hints.
+fn parse(argument: &Path) -> PipelineFile {
+    PipelineFile::python(argument).unwrap_or_else(|| PipelineFile::at(argument))
+}
+
+/// Collects the pipeline and all sources of parameters. `verb` is the command, for hints.
 pub fn collect(
     session: &Session,
     verb: &str,
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<PipelineSource, Error> {
-    Ok(build(session, locate(session, verb, file)?, parameters))
+    let mut source = build(session, locate(session, verb, file)?, parameters);
+    session.python.load(&mut source)?;
+    Ok(source)
 }
 
+/// A program in it is not loaded yet.
 pub fn build(
     session: &Session,
     file: PipelineFile,
@@ -55,7 +68,7 @@ pub fn locate(session: &Session, verb: &str, file: Option<&Path>) -> Result<Pipe
     if file == Some(Path::new(STDIN)) {
         return Ok(PipelineFile::inline(STDIN, read_stdin()?));
     }
-    find_pipeline_file(session, verb, file).map(PipelineFile::at)
+    find_pipeline_file(session, verb, file).map(|argument| parse(&argument))
 }
 
 pub fn overrides(arguments: &ParameterArguments) -> Overrides {
@@ -80,17 +93,10 @@ fn find_pipeline_file(
 ) -> Result<PathBuf, Error> {
     let root = session.project.root();
     match file {
-        Some(file) if file.extension().is_some_and(|it| it == "py") => {
-            let name = file.display();
-            let message =
-                format!("{name} is a Python program, but this command expects a YAML pipeline");
-            let run = format!("python {}", shell_quote(&file.to_string_lossy()));
-            Err(Error::new(Code::Usage, message)
-                .with_help(format!("{run}    if the program runs its own pipeline"))
-                .with_help(format!("dagmar run -- {run}    runs the program as a single step")))
-        }
-        Some(file) if root.join(file).exists() => Ok(file.to_owned()),
-        Some(file) => {
+        Some(file) if root.join(parse(file).path()).exists() => Ok(file.to_owned()),
+        Some(argument) => {
+            let parsed = parse(argument);
+            let file = parsed.path();
             let name = file.display();
             let error = Error::new(Code::NoPipelineFile, format!("file {name} not found"));
             Err(match similar(root, file) {

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::error::ContextKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use dagmar_common::error::{Code, Error};
 
 use crate::options::ColorChoice;
@@ -22,10 +22,11 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
 ];
 
 /// Reports a parse error; help and version texts go to stdout.
-pub fn report(error: &clap::Error) -> ExitCode {
+pub fn report(mut error: clap::Error) -> ExitCode {
+    suggest_parameter(&mut error, std::env::args_os());
     // A closed stdout or stderr is ignored: the exit code still reports the error.
     let _ = if error.use_stderr() {
-        io::stderr().write_all(text(error, std::env::args_os()).as_bytes())
+        io::stderr().write_all(text(&error, std::env::args_os()).as_bytes())
     } else {
         error.print()
     };
@@ -45,6 +46,19 @@ fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> Strin
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
     let rendered = if has_color { rendered.ansi().to_string() } else { rendered.to_string() };
     rendered.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
+}
+
+/// An unknown flag of `dagmar run` is probably meant for the pipeline.
+fn suggest_parameter(error: &mut clap::Error, mut arguments: impl Iterator<Item = OsString>) {
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    if let Some(name) = flag.strip_prefix("--")
+        && error.kind() == ErrorKind::UnknownArgument
+        && arguments.nth(1).is_some_and(|command| command == "run")
+    {
+        let name = name.replace('-', "_");
+        let tip = format!("to set a parameter of the pipeline, use `-p {name}=VALUE`");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
 }
 
 /// Replaces clap's suggestion of a similar spelling, such as `pause` for `status`.

@@ -59,8 +59,8 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The pipeline file does not exist. Without a path, Dagmar looks for `pipeline.yaml` and
-    /// `pipeline.yml`.
+    /// The pipeline file does not exist. Without a path, Dagmar looks for `pipeline.yaml`,
+    /// `pipeline.yml` and `pipeline.py`.
     NoPipelineFile = 1 => "NO_PIPELINE_FILE",
     fix: "Pass the path, as in `dagmar run path/to/file.yaml`, or create a pipeline with `dagmar \
           init`.";

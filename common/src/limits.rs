@@ -24,6 +24,8 @@ pub const FAILURES_REPORTED_MAX: usize = 100;
 pub const CONDITION_BYTES_MAX: usize = 4 << 10;
 /// The maximum length of a step's `description`.
 pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
+/// The `result` of a pipeline, as JSON; a larger one is rejected by the compiler.
+pub const RESULT_BYTES_MAX: usize = 1 << 20;
 /// Loops that may run more often are rejected.
 pub const LOOP_ITERATIONS_MAX: u32 = 100_000;
 /// A map whose matrix has more combinations fails before any item runs.

@@ -41,6 +41,11 @@ pub fn is_reserved(name: &str) -> bool {
     RESERVED.contains(&name) || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
+/// True for the name of a constant of the pipeline, which users neither see nor set.
+pub fn is_hidden(name: &str) -> bool {
+    name.starts_with('_')
+}
+
 /// True for a variable that a task would read as a parameter.
 pub fn is_variable(variable: &str) -> bool {
     PREFIXES.iter().any(|prefix| variable.starts_with(prefix))

@@ -29,6 +29,7 @@ use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
+use dagmar_worker::task::python::shared_library_dir;
 use dagmar_worker::{mutexes, resources};
 use dagmar_worker_core::WorkerIdentity;
 
@@ -163,6 +164,9 @@ impl EmbeddedCluster {
         {
             config.environment.retain(|(name, _)| name != crate::python_path::VARIABLE);
             config.environment.push((crate::python_path::VARIABLE.into(), path));
+        }
+        if settings.share.is_none() {
+            config.shared_python = shared_library_dir(&config.environment);
         }
         let mutexes = state.join(MUTEXES);
         config.mutexes = Some(mutexes.clone());

@@ -107,6 +107,7 @@ impl WorkerDriver {
             inherited: config.inherited_variables(),
             logs: Some(runner.logs().clone()),
             has_terminal: config.terminal.is_some(),
+            shared_python: config.shared_python.clone(),
         });
         let mut agent = Agent::new(identity);
         let (leftovers, adopted) = (runner.take_leftovers(), runner.take_adopted());

@@ -18,7 +18,8 @@ use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct CompileArguments {
-    /// Pipeline file, or `-` for stdin [default: pipeline.yaml or pipeline.yml]
+    /// Pipeline file: YAML, `flow.py`, `flow.py:NAME`, or `-` for stdin [default: pipeline.yaml or
+    /// pipeline.py]
     pub file: Option<PathBuf>,
     /// Output format
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = CompileTarget::Graph)]

@@ -1,12 +1,13 @@
 //! `dagmar doctor`: checks what runs need on this machine, and suggests fixes.
 
 use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_client::Client;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunState;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_runs::Retention as _;
@@ -17,6 +18,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::error;
 use crate::session::{Session, print_json, stdout};
+use crate::source;
 
 /// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -27,25 +29,32 @@ type Check = Result<String, Error>;
 
 #[derive(Clone, Debug, Args)]
 pub struct DoctorArguments {
+    /// Also check that this pipeline compiles here, such as `flow.py` with its imports
+    pub file: Option<PathBuf>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
 
 /// Also checks a cluster if the command line or the environment names one.
-pub fn execute(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> CommandResult {
+pub fn execute(
+    session: &Session,
+    cluster: Option<&Client>,
+    arguments: &DoctorArguments,
+) -> CommandResult {
     let mut checks = vec![
         ("version", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
         ("directory", directory(session)),
         ("runs", runs(session)),
         ("open files", open_files()),
-        ("python", python()),
+        ("python", python(session)),
         ("tracing", dagmar_worker::tracer_check::check().map(|()| "available".to_owned())),
     ];
+    checks.extend(arguments.file.as_deref().map(|file| ("pipeline", pipeline(session, file))));
     checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
     let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
     let exit = if is_healthy { Exit::Success } else { Exit::Failed };
-    if output == OutputFormat::Json {
+    if arguments.output == OutputFormat::Json {
         let checks = checks.into_iter().map(|(name, check)| match check {
             Ok(result) => json!({ "name": name, "result": result }),
             Err(error) => json!({ "name": name, "error": error.to_json() }),
@@ -117,13 +126,26 @@ fn open_files() -> Check {
 }
 
 /// Only Python steps need it, so its absence is not an error.
-fn python() -> Check {
-    let output = Command::new("python3").arg("--version").stdin(Stdio::null()).output();
+fn python(session: &Session) -> Check {
+    let interpreter = session.python.runtime()?.interpreter;
+    let output = Command::new(&interpreter).arg("--version").stdin(Stdio::null()).output();
     let version = output.ok().filter(|it| it.status.success()).map(|it| it.stdout);
+    let interpreter = interpreter.display();
     Ok(match version {
-        Some(version) => String::from_utf8_lossy(&version).trim().to_owned(),
-        None => "python3 not found (only required for Python steps)".to_owned(),
+        Some(version) => format!("{} ({interpreter})", String::from_utf8_lossy(&version).trim()),
+        None => format!("{interpreter} not found (only required for Python steps)"),
     })
+}
+
+fn pipeline(session: &Session, file: &Path) -> Check {
+    let mut source = source::collect(session, "doctor", Some(file), &Default::default())?;
+    source.is_graph_only = true;
+    let compiled = source.compile().map_err(|_| {
+        let file = shell_quote(&file.to_string_lossy());
+        Error::new(Code::BadPipeline, format!("{file} has errors"))
+            .with_help(format!("dagmar lint {file}"))
+    })?;
+    Ok(format_count(compiled.step_count as u64, "step"))
 }
 
 fn cluster_status(cluster: &Client) -> Check {

@@ -32,7 +32,7 @@ const INNER_ROWS_MAX: usize = 50;
 #[derive(Clone, Debug, Args)]
 pub struct GraphArguments {
     /// Pipeline file or run to draw. A run is drawn with the states of its steps
-    /// [default: pipeline.yaml]
+    /// [default: pipeline.yaml or pipeline.py]
     #[arg(value_name = "FILE|RUN", add = crate::completion::runs_and_files())]
     pub target: Option<String>,
     /// Draw the timeline of a run, or of a map's items with RUN/MAP
@@ -70,8 +70,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
             Error::new(Code::Usage, "--timeline only supports `-o svg` and `-o html`").into()
         );
     }
-    let is_run =
-        |target: &&str| arguments.timeline || !session.project.root().join(target).is_file();
+    let is_run = |target: &&str| arguments.timeline || !source::is_file(Path::new(target));
     if let Some(reference) = target.filter(is_run) {
         let (service, RunTarget { run, path, .. }) =
             (&*session.service, session.resolve(reference)?);

@@ -6,18 +6,19 @@ use std::path::PathBuf;
 use clap::Args;
 use dagmar_common::error::Code;
 use dagmar_common::record::display;
+use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, ParameterArguments};
-use crate::render::error::json_of_diagnostics;
+use crate::render::error::{json_of_diagnostics, json_of_program_error};
 use crate::render::text::escaped;
-use crate::session::{Session, print_lines, stdout};
+use crate::session::{Session, print_json, print_lines, stdout};
 use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct LintArguments {
-    /// Pipeline file [default: pipeline.yaml or pipeline.yml]
+    /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
     pub file: Option<PathBuf>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
@@ -38,7 +39,14 @@ pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
             return Ok(Exit::Success);
         }
     }
-    let mut source = source?;
+    let mut source = match source {
+        Err(error) if error.code == Code::BadPipeline && arguments.output == OutputFormat::Json => {
+            let file = arguments.file.as_deref().map(|file| file.to_string_lossy());
+            print_json(&json_report(file.as_deref(), None, &[json_of_program_error(&error)]))?;
+            return Ok(Exit::Usage);
+        }
+        source => source?,
+    };
     source.is_graph_only = true;
     let file = source.file.display().to_string();
     let (diagnostics, steps) = match source.compile() {
@@ -51,12 +59,7 @@ pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
     let mut out = stdout();
     match (arguments.output, steps) {
         (OutputFormat::Json, _) => {
-            let json = serde_json::json!({
-                "file": file,
-                "is_sound": steps.is_some(),
-                "steps": steps,
-                "findings": json_of_diagnostics(&diagnostics),
-            });
+            let json = json_report(Some(&file), steps, &json_of_diagnostics(&diagnostics));
             writeln!(out, "{json:#}")?;
         }
         (OutputFormat::Table, steps) => {
@@ -67,6 +70,10 @@ pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
     }
     out.flush()?;
     Ok(if steps.is_some() { Exit::Success } else { Exit::Usage })
+}
+
+fn json_report(file: Option<&str>, steps: Option<usize>, findings: &[Json]) -> Json {
+    json!({ "file": file, "is_sound": steps.is_some(), "steps": steps, "findings": findings })
 }
 
 /// Prints the services that a configuration selects.

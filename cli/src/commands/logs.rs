@@ -14,6 +14,7 @@ use dagmar_standalone::signals;
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::follow::detach_hint;
+use crate::render::live_writer::{LiveWriter, RedrawMode};
 use crate::render::step_output::{OutputPrinter, OutputStyle, ReplayedOutput, replay_notice};
 use crate::render::text::step_name;
 use crate::session::{RunTarget, Session, stdout};
@@ -29,6 +30,9 @@ pub struct LogsArguments {
     /// Prefix each line with a timestamp
     #[arg(short, long)]
     pub timestamps: bool,
+    /// Print every update of a progress bar, as the step wrote it, instead of its final state
+    #[arg(long)]
+    pub raw: bool,
 }
 
 pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
@@ -54,10 +58,13 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         selected: target.path.clone(),
         has_timestamps: arguments.timestamps,
         is_terminal: std::io::stdout().is_terminal(),
+        keeps_redraws: arguments.raw,
     };
     // Output can be readable even if the run log is not.
     let replayed = replayed_output(session, &target).unwrap_or_default();
-    let mut printer = OutputPrinter::new(stdout(), style).with_replayed(replayed.clone());
+    let mode = if arguments.follow { RedrawMode::of(session.out) } else { RedrawMode::Never };
+    let mut printer =
+        OutputPrinter::new(LiveWriter::new(stdout(), mode), style).with_replayed(replayed.clone());
     loop {
         select! {
             recv(chunks) -> chunk => match chunk {
@@ -75,7 +82,8 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         }
         // Followers see each line as soon as it is written.
         if chunks.is_empty() {
-            printer.flush()?;
+            let lines = printer.live_lines().collect();
+            printer.writer().draw(lines)?;
         }
     }
     printer.finish()?;

@@ -23,6 +23,7 @@ mod logs;
 mod ls;
 mod metrics;
 mod pause;
+pub mod pipeline_help;
 #[cfg(test)]
 mod reference;
 mod reproduce;
@@ -251,7 +252,7 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {
             let cluster = on.map(|on| connect_or_local(Some(on), token_file)).transpose()?;
-            doctor::execute(session, cluster.as_ref().map(|(_, client)| client), arguments.output)
+            doctor::execute(session, cluster.as_ref().map(|(_, client)| client), arguments)
         }
         Command::Completion(arguments) => completion::execute(arguments),
         Command::Version => help::version(),
@@ -273,7 +274,10 @@ impl Command {
         match self {
             Graph(graph)
                 if !graph.timeline
-                    && graph.target.as_ref().is_none_or(|it| Path::new(it).is_file()) =>
+                    && graph
+                        .target
+                        .as_ref()
+                        .is_none_or(|it| crate::source::is_file(Path::new(it))) =>
             {
                 CommandScope::Directory
             }

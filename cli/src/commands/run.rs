@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dagmar_api::{ResultReuse, StartMode, SubmitRequest};
+use dagmar_common::context::{PythonPipeline, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
@@ -11,7 +12,7 @@ use dagmar_common::record::{Submission, display};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use dagmar_standalone::nested_runs;
 use dagmar_submission::RunOptions;
-use dagmar_submission::source::{PipelineFile, inherit_parameters, pipeline_of_run};
+use dagmar_submission::source::{PipelineFile, inherit_parameters};
 
 use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
@@ -25,12 +26,15 @@ use crate::source;
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct RunArguments {
-    /// Pipeline file, `-` for stdin, or a Python function such as `report:load` [default:
-    /// pipeline.yaml or pipeline.yml]
+    /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), `-` for stdin, or a Python function such as
+    /// `report:load`. With --help, lists its parameters [default: pipeline.yaml or pipeline.py]
     pub file: Option<PathBuf>,
     /// File name to display for a pipeline read from stdin
     #[arg(long, value_name = "FILE", hide = true)]
     pub stdin_filename: Option<PathBuf>,
+    /// Name of the pipeline on stdin in the program --stdin-filename, from which a retry loads it
+    #[arg(long, value_name = "NAME", hide = true)]
+    pub stdin_pipeline: Option<String>,
     /// Read parameters from a JSON object on the first line of stdin, with the precedence of -p
     #[arg(long, hide = true)]
     pub stdin_parameters: bool,
@@ -100,17 +104,20 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     })?;
 
     let (source, recorded_step) = match (&arguments.from, step) {
-        (None, _) => (pipeline_source(session, arguments)?, None),
+        (None, _) => (pipeline_source(session, arguments, None)?, None),
         (Some(from), None) => (source_from_run(session, arguments, from)?, None),
         (Some(from), Some(step)) => {
-            let mut source = pipeline_source(session, arguments)?;
+            let mut source = pipeline_source(session, arguments, None)?;
             let Reference { run, path, attempt } = Reference::parse(&format!("{from}/{step}"))?;
             let path = path.unwrap_or_default();
             let recorded = builder.inherit_step_inputs(&mut source, &run, &path, attempt)?;
             (source, Some(recorded))
         }
     };
-    let source = PipelineSource { is_traced: arguments.trace, ..source };
+    let mut source = PipelineSource { is_traced: arguments.trace, ..source };
+    builder.load(&mut source)?;
+    // A step also takes its own arguments, and the outputs of other steps.
+    source.rejects_undeclared &= step.is_none();
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
     if builder.needs_export(&pipeline) && !arguments.dry_run {
         return export(session, &source, &pipeline, None, None, arguments.output);
@@ -123,7 +130,8 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
     // A single step declares no parameters, and only its output is of interest.
-    let is_single = pipeline.is_inline && !is_on_stdin(arguments) || step.is_some();
+    let is_program = is_on_stdin(arguments) || source.python.is_some();
+    let is_single = pipeline.is_inline && !is_program || step.is_some();
     if !arguments.verbosity.quiet && !is_single {
         session.print_warnings(&pipeline.warnings);
     }
@@ -190,9 +198,11 @@ fn source_from_run(
     let run = session.resolve_run("run --from", from)?;
     let record = session.service.run_log(&run)?.record;
     let mut source = if arguments.file.is_none() && arguments.command.is_empty() {
-        pipeline_of_run(session.project.dir(), &record, source::overrides(&arguments.parameters))?
+        session
+            .submission_builder()
+            .pipeline_of_run(&record, source::overrides(&arguments.parameters))?
     } else {
-        pipeline_source(session, arguments)?
+        pipeline_source(session, arguments, Some(&record.context))?
     };
     inherit_parameters(&mut source, &record, |_, _| true);
     Ok(source)
@@ -216,25 +226,27 @@ fn describe(pipeline: &CompiledPipeline) -> String {
     format!("{file}@{:.6}  {steps}", Graph::hash(&pipeline.graph))
 }
 
-/// The source of `dagmar run`: a file, or a pipeline of one step.
-fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<PipelineSource, Error> {
+/// The source of `dagmar run`: a file, or a pipeline of one step. `earlier` is the run of `--from`.
+fn pipeline_source(
+    session: &Session,
+    arguments: &RunArguments,
+    earlier: Option<&RunContext>,
+) -> Result<PipelineSource, Error> {
     let file = arguments.file.as_deref();
     if is_on_stdin(arguments) {
         let name = arguments.stdin_filename.as_deref().unwrap_or(Path::new(source::STDIN));
         return from_program(session, name, arguments);
     }
     let single = match &*arguments.command {
-        // An existing file other than a notebook is a pipeline, even if its name looks like a
-        // function.
-        [] => file
-            .filter(|file| source::is_notebook(file) || !session.project.root().join(file).exists())
-            .and_then(source::function),
+        [] => file.and_then(|file| source::function(session, file)),
         command => Some(single_command::command(command)),
     };
-    let Some(InlinePipeline { name, text }) = single else {
-        return source::collect(session, "run", file, &arguments.parameters);
+    let file = match (single, earlier) {
+        (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),
+        (None, Some(context)) => source::locate(session, "run", file)?.or_recorded(context),
+        (None, None) => source::locate(session, "run", file)?,
     };
-    Ok(source::build(session, PipelineFile::inline(name, text), &arguments.parameters))
+    Ok(source::build(session, file, &arguments.parameters))
 }
 
 /// Whether the pipeline comes from another program, over stdin.
@@ -250,6 +262,9 @@ fn from_program(
 ) -> Result<PipelineSource, Error> {
     let file = PipelineFile::inline(name, source::read_stdin()?);
     let mut source = source::build(session, file, &arguments.parameters);
+    // A notebook has no file from which its pipeline could be loaded.
+    let pipeline = arguments.stdin_pipeline.clone().filter(|it| !it.is_empty() && name.is_file());
+    source.python = pipeline.map(|name| PythonPipeline { name, ..PythonPipeline::default() });
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));

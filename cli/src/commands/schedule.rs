@@ -32,17 +32,17 @@ pub struct ScheduleArguments {
 pub enum ScheduleAction {
     /// Schedule a pipeline on this machine with systemd or cron, using its `schedule` key
     Install {
-        /// Pipeline file [default: pipeline.yaml or pipeline.yml]
+        /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
         file: Option<PathBuf>,
         #[command(flatten)]
         parameters: ParameterArguments,
     },
     /// Schedule a pipeline on the cluster selected by --on, using its `schedule` key
     Add {
-        /// Pipeline file [default: pipeline.yaml or pipeline.yml]
+        /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
         file: Option<PathBuf>,
         /// Schedule name, also the prefix of its run IDs [default: the file name without its
-        /// extension]
+        /// extension, or NAME for `flow.py:NAME`]
         #[arg(long)]
         name: Option<String>,
         /// Start a run even if the previous one is still running, instead of skipping it
@@ -95,10 +95,13 @@ fn install(
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<(), Failure> {
-    let mut source = source::collect(session, "schedule install", file, parameters)?;
+    let mut source =
+        source::build(session, source::locate(session, "schedule install", file)?, parameters);
     // This shell's variables are not available to a scheduled run.
     source.environment.clear();
-    let name = schedules::name_for(session.project.root(), &source.file);
+    session.python.load(&mut source)?;
+    let argument = file.unwrap_or(&source.file);
+    let name = schedules::name_for(session.project.root(), argument);
     let (pipeline, schedule) = compile(&source)?;
     let request = ScheduleRequest {
         name,
@@ -107,7 +110,7 @@ fn install(
         run_arguments: run_arguments(parameters),
         policy: SchedulePolicy::default(),
     };
-    set(session, request, &format!("scheduled {}", quoted(&source.file)))
+    set(session, request, &format!("scheduled {}", quoted(argument)))
 }
 
 /// Schedules a snapshot of the pipeline and its project.
@@ -128,7 +131,10 @@ fn add(
     let source = source::collect(session, "schedule add", file.as_deref(), parameters)?;
     let explicit_name = name.filter(|name| !name.is_empty());
     let stem = source.file.file_stem().unwrap_or_default().to_string_lossy();
-    let name = explicit_name.unwrap_or(&stem);
+    // Each of the pipelines in one program has its own schedule.
+    let is_named = file.as_deref().is_some_and(|argument| argument != source.file);
+    let pipeline_name = source.python.as_ref().filter(|_| is_named).map(|it| it.name.as_str());
+    let name = explicit_name.or(pipeline_name).unwrap_or(&stem);
     let (pipeline, schedule) = compile(&source)?;
     let replaced = session.schedules.find_schedule(name)?;
     if let (Some(replaced), None) = (&replaced, explicit_name) {
@@ -153,8 +159,10 @@ fn compile(source: &PipelineSource) -> Result<(CompiledPipeline, Schedule), Fail
     let pipeline = source.compile().map_err(Failure::Rejected)?;
     let schedule = pipeline.schedule.clone().ok_or_else(|| {
         let message = format!("{} has no `schedule` key", quoted(&source.file));
-        Error::new(Code::Usage, message)
-            .with_help("schedule: 0 6 * * MON-FRI    in the pipeline file, for 06:00 on weekdays")
+        Error::new(Code::Usage, message).with_help(match source.python {
+            Some(_) => "@dg.pipeline(schedule=\"0 6 * * MON-FRI\")    for 06:00 on weekdays",
+            None => "schedule: 0 6 * * MON-FRI    in the pipeline file, for 06:00 on weekdays",
+        })
     })?;
     Ok((pipeline, schedule))
 }

@@ -136,6 +136,8 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         submitter: run_log.record.context.submitter.as_ref(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
+    let result = runs::result(&run_log.record, &run_log.graph).filter(|_| target.path.is_none());
+    lines.extend(result.map(|result| format!("  result      {result}")));
     if summary.ended_at.is_none()
         && state != RunState::Interrupted
         && let Some(eta) = session.service.eta(run)?

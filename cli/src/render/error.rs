@@ -31,6 +31,17 @@ pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
     })
 }
 
+/// The error of a program that cannot be loaded, in the form of a diagnostic.
+pub fn json_of_program_error(error: &Error) -> serde_json::Value {
+    serde_json::json!({
+        "code": error.code.to_string(),
+        "severity": "error",
+        "message": ([std::slice::from_ref(&error.message), &error.details].concat().join("\n")),
+        "location": error.location,
+        "help": error.help.join("\n"),
+    })
+}
+
 pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
     let to_json = |diagnostic: &Diagnostic| {
         let location = diagnostic.location.as_ref();

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use dagmar_common::artifact::Artifact;
 use dagmar_common::ids::RunId;
+use dagmar_common::parameter::is_hidden;
 use dagmar_common::record::display::{
     describe_references, format_artifact, format_span_short, format_time, run_status_label,
 };
@@ -57,7 +58,7 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
         let duration = Span(u64::try_from(ended.0 - run.submitted_at.0).unwrap_or_default());
         rows.push(("duration".to_owned(), format_span_short(duration)));
     }
-    let parameters = record.initial_parameters.iter();
+    let parameters = record.initial_parameters.iter().filter(|(name, _)| !is_hidden(name));
     rows.extend(parameters.map(|(name, value)| match Artifact::from_output(name, value) {
         Some(artifact) => ("artifact".to_owned(), format_artifact(&artifact)),
         None => (name.to_string(), describe_references(value).raw_json().to_owned()),

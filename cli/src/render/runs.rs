@@ -7,14 +7,16 @@ use dagmar_common::artifact::Artifact;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::context::Submitter;
 use dagmar_common::data::DataRef;
+use dagmar_common::graph::decode_result;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{
-    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
-    RunSummary, display,
+    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunState,
+    RunStatus, RunSummary, display,
 };
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
+use dagmar_common::{parameter, run_result};
 
 use super::Screen;
 use super::artifacts::Files;
@@ -34,6 +36,8 @@ const VALUE_WIDTH_MAX: usize = 30;
 /// The description of a file or directory ends with its size and hash.
 const DATA_WIDTH_MAX: usize = 100;
 
+/// A longer result is not shown; `-o json` has it.
+const RESULT_BYTES_MAX: usize = 400;
 /// Longer paths of pipelines are truncated in the middle.
 const PIPELINE_WIDTH_MAX: usize = 24;
 
@@ -330,6 +334,13 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     lines
 }
 
+/// What a successful run has returned, if that is short and plain. `graph` is its encoded graph.
+pub fn result(record: &RunRecord, graph: &[u8]) -> Option<String> {
+    let result = decode_result(graph).ok()?.filter(|_| record.status == RunStatus::Succeeded)?;
+    let value = run_result::preview(&result, &record.final_parameters, RESULT_BYTES_MAX)?;
+    (value.raw_json() != "null").then(|| escaped(&value.unquoted()))
+}
+
 /// The inputs of a run besides its pipeline.
 #[derive(Clone, Copy, Default)]
 pub struct Origin<'a> {
@@ -351,7 +362,8 @@ impl Origin<'_> {
             let text = escaped(&display::describe_references(value).unquoted());
             format!("{}={}", escaped(name), truncate(&text, width))
         };
-        self.parameters.iter().map(format_parameter).collect::<Vec<_>>().join("  ")
+        let visible = self.parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));
+        visible.map(format_parameter).collect::<Vec<_>>().join("  ")
     }
 
     /// The commit, and whether the files differed from it.

@@ -1,4 +1,5 @@
-//! Output of steps: raw for the selected step, otherwise line by line with the step's name.
+//! Output of steps: raw for the selected step, otherwise line by line with the step's name. Lines
+//! that are redrawn are printed in their final state.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -6,6 +7,7 @@ use std::sync::Arc;
 
 use dagmar_common::record::display;
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogStream};
+use dagmar_common::redraw::RedrawFilter;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 
@@ -26,6 +28,8 @@ pub struct OutputStyle {
     pub has_timestamps: bool,
     /// Whether control characters are escaped, so that no step can control the terminal.
     pub is_terminal: bool,
+    /// Whether every state of a redrawn line is printed, as the step wrote it.
+    pub keeps_redraws: bool,
 }
 
 /// For cache hits, by dot path and attempt: the step whose output they replay.
@@ -45,6 +49,7 @@ pub struct OutputPrinter<W> {
 
 #[derive(Default)]
 struct PartialLine {
+    filter: RedrawFilter,
     line: Vec<u8>,
     /// When the first byte of the line was written.
     at: Option<WallTime>,
@@ -90,43 +95,80 @@ impl<W: Write> OutputPrinter<W> {
                 None => Ok(()),
             };
         }
-        if self.is_selected(fragment) && !self.style.has_timestamps {
-            return self.print_raw(fragment);
-        }
-        let mut partial = self.partial.remove(&(name.clone(), fragment.stream)).unwrap_or_default();
-        for part in fragment.bytes.split_inclusive(|byte| *byte == b'\n') {
-            if partial.line.is_empty() {
-                partial.at = fragment.at;
+        // Otherwise a finished bar would follow what the step has printed after it.
+        let other = match fragment.stream {
+            LogStream::Stdout => LogStream::Stderr,
+            LogStream::Stderr => LogStream::Stdout,
+        };
+        self.update(&name, other, None, |partial| partial.filter.settle(&mut partial.line))?;
+        let keeps_redraws = self.style.keeps_redraws;
+        self.update(&name, fragment.stream, fragment.at, |partial| {
+            if keeps_redraws {
+                partial.line.extend_from_slice(&fragment.bytes);
+            } else {
+                partial.filter.push(&fragment.bytes, &mut partial.line);
             }
-            partial.line.extend_from_slice(part);
-            if partial.line.ends_with(b"\n") || partial.line.len() > LINE_BYTES_MAX {
-                self.print_line(&name, &mut partial)?;
-            }
-        }
-        self.partial.insert((name, fragment.stream), partial);
-        Ok(())
+        })
     }
 
-    pub fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
+    /// The current state of the lines that are being redrawn, with the names of their steps.
+    pub fn live_lines(&self) -> impl Iterator<Item = String> {
+        self.partial.iter().flat_map(|((name, _), partial)| {
+            partial.filter.live_rows().map(move |row| {
+                let text = escaped(&String::from_utf8_lossy(row));
+                if name.is_empty() { text } else { format!("{name} {LINE} {text}") }
+            })
+        })
+    }
+
+    pub fn writer(&mut self) -> &mut W {
+        &mut self.out
     }
 
     /// Prints incomplete lines too.
     pub fn finish(&mut self) -> io::Result<()> {
-        for ((name, _), mut partial) in std::mem::take(&mut self.partial) {
-            if !partial.line.is_empty() {
-                self.print_line(&name, &mut partial)?;
-            }
+        for (name, stream) in Vec::from_iter(self.partial.keys().cloned()) {
+            self.end_line(&name, stream)?;
         }
         self.out.flush()
     }
 
-    fn print_raw(&mut self, fragment: &LogFragment) -> io::Result<()> {
-        if !self.style.is_terminal {
-            return self.out.write_all(&fragment.bytes);
+    /// Adds text that was written at `at` to a stream, and prints what is complete.
+    fn update(
+        &mut self,
+        name: &str,
+        stream: LogStream,
+        at: Option<WallTime>,
+        add: impl FnOnce(&mut PartialLine),
+    ) -> io::Result<()> {
+        let key = (name.to_owned(), stream);
+        let mut partial = self.partial.remove(&key).unwrap_or_default();
+        if partial.line.is_empty() {
+            partial.at = at.or(partial.at);
         }
-        let incomplete = self.incomplete.entry(fragment.stream).or_default();
-        incomplete.extend_from_slice(&fragment.bytes);
+        add(&mut partial);
+        let text = std::mem::take(&mut partial.line);
+        if name.is_empty() && !self.style.has_timestamps {
+            self.print_raw(stream, &text)?;
+        } else {
+            for part in text.split_inclusive(|byte| *byte == b'\n') {
+                partial.line.extend_from_slice(part);
+                if part.ends_with(b"\n") || part.len() > LINE_BYTES_MAX {
+                    self.print_line(name, &mut partial)?;
+                    partial.at = at.or(partial.at);
+                }
+            }
+        }
+        self.partial.insert(key, partial);
+        Ok(())
+    }
+
+    fn print_raw(&mut self, stream: LogStream, bytes: &[u8]) -> io::Result<()> {
+        if !self.style.is_terminal {
+            return self.out.write_all(bytes);
+        }
+        let incomplete = self.incomplete.entry(stream).or_default();
+        incomplete.extend_from_slice(bytes);
         let (text, rest) = escaped_for_terminal(incomplete);
         *incomplete = rest;
         self.out.write_all(text.as_bytes())
@@ -189,6 +231,7 @@ impl<W: Write> OutputPrinter<W> {
 
     /// Prints the incomplete line of a stream.
     fn end_line(&mut self, name: &str, stream: LogStream) -> io::Result<()> {
+        self.update(name, stream, None, |partial| partial.filter.finish(&mut partial.line))?;
         match self.partial.remove(&(name.to_owned(), stream)) {
             Some(mut partial) if !partial.line.is_empty() => self.print_line(name, &mut partial),
             _ => Ok(()),
@@ -303,6 +346,19 @@ mod tests {
     }
 
     #[test]
+    fn a_progress_bar_is_one_line_in_its_place() {
+        let fragments = [
+            ("a", 1, LogStream::Stderr, "\r 0%"),
+            ("b", 1, LogStream::Stderr, "1/2\r"),
+            ("a", 1, LogStream::Stderr, "\r100%\n"),
+            ("a", 1, LogStream::Stdout, "saved\n"),
+            ("b", 1, LogStream::Stderr, "2/2\r"),
+        ];
+        assert_eq!(printed(None, &fragments), "a | 100%\na | saved\nb | 2/2\n");
+        assert_eq!(printed(Some("b"), &fragments), "a | 100%\na | saved\n2/2\n");
+    }
+
+    #[test]
     fn a_long_line_is_continued() {
         let long = "x".repeat(LINE_BYTES_MAX + 1);
         let fragments = [
@@ -319,7 +375,7 @@ mod tests {
         let style = |selected: Option<&str>| OutputStyle {
             selected: selected.map(str::to_owned),
             has_timestamps: true,
-            is_terminal: false,
+            ..OutputStyle::default()
         };
         let time = "2025-11-20T12:02:11.869Z";
         let expected = format!("{time} a | one\n{time} a | two\n");
@@ -338,7 +394,7 @@ mod tests {
             (Some("a".to_owned()), "tab\t\\u{1b}[2Jé\n\\u{9b}2J\n"),
             (None, "a | tab\t\\u{1b}[2Jé\na | \\u{9b}2J\n"),
         ] {
-            let style = OutputStyle { selected, has_timestamps: false, is_terminal: true };
+            let style = OutputStyle { selected, is_terminal: true, ..OutputStyle::default() };
             assert_eq!(printed_as(style, &fragments), expected);
         }
         assert_eq!(printed(Some("a"), &fragments), "tab\t\u{1b}[2Jé\r\n\u{9b}2J\n");

@@ -46,7 +46,9 @@ pub use diagnostic::{
 pub use dynamic_section::compile_section;
 pub use file::read_file;
 pub use locate::PipelineElement;
-pub use parameters::{InitialParameters, ParameterDeclarations, ParameterSources, initial_values};
+pub use parameters::{
+    GivenValue, InitialParameters, ParameterDeclarations, ParameterSources, initial_values,
+};
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
 pub use reference::explain;
 pub use schedule_times::{

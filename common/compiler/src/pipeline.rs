@@ -5,26 +5,32 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::context::RunContext;
-use dagmar_common::graph::{self, CacheDefaults, CompositeMode, Graph, LocalCapacity};
+use dagmar_common::context::{PythonPipeline, RunContext};
+use dagmar_common::graph::{
+    self, CacheDefaults, CompositeMode, Function, Graph, LocalCapacity, PYTHON_PATH_VARIABLE,
+    TaskCommand,
+};
 use dagmar_common::ids::Digest;
 use dagmar_common::parameter;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
+use crate::parameters::given_values;
 use crate::{
-    Configuration, Diagnostics, ParameterSources, compile_file_with, graph_file, initial_values,
-    read_configuration, read_file,
+    Configuration, Diagnostics, GivenValue, ParameterSources, compile_file_with, graph_file,
+    initial_values, read_configuration, read_file,
 };
 
 /// A pipeline, with every source of its parameters and its configuration.
 #[derive(Clone, Debug, Default)]
 pub struct PipelineSource {
-    /// A YAML file or a compiled graph. With `text`, only a name for messages.
+    /// A YAML file, a compiled graph or a Python program. With `text`, it is not compiled.
     pub file: PathBuf,
     /// The text of an inline pipeline, which has no file.
     pub text: Option<String>,
+    /// Present if `file` is a Python program. `text` is then its document, once it is loaded.
+    pub python: Option<PythonPipeline>,
     pub parameters_file: Option<PathBuf>,
     /// Parameters as `name=value`.
     pub arguments: Vec<String>,
@@ -32,6 +38,12 @@ pub struct PipelineSource {
     pub values: Map<String, Json>,
     /// Names and values of the `*_PRM_*` variables.
     pub environment: Vec<(String, String)>,
+    /// See [`ParameterSources::inherited`].
+    pub inherited: Vec<(Arc<str>, Value)>,
+    /// See [`ParameterSources::converted`].
+    pub converted: Map<String, Json>,
+    /// See [`ParameterSources::rejects_undeclared`].
+    pub rejects_undeclared: bool,
     /// [`RunContext::data_paths`] of the run from which parameters are inherited.
     pub data_paths: BTreeMap<String, String>,
     pub configuration: ConfigurationSource,
@@ -106,13 +118,7 @@ impl PipelineSource {
             }
         };
 
-        let sources = ParameterSources {
-            file: parameters_file.as_ref().map(|(name, text)| (name.as_str(), text.as_str())),
-            environment: &self.environment,
-            arguments: &self.arguments,
-            values: Some(&self.values),
-            allows_missing: self.is_graph_only,
-        };
+        let sources = self.parameter_sources(parameters_file.as_ref());
         // If the parameters file is unreadable, there is no way to know which values are missing.
         let has_all_values = self.parameters_file.is_none() || parameters_file.is_some();
         let declarations = compiled.declarations.filter(|_| has_all_values);
@@ -126,7 +132,11 @@ impl PipelineSource {
         let context = RunContext {
             pipeline_name: graph.name.clone(),
             pipeline_file: name,
-            pipeline_digest: self.text.is_none().then_some(digest),
+            pipeline_digest: match &self.python {
+                Some(_) => std::fs::read(&self.file).ok().map(|program| Digest::of(&program)),
+                None => self.text.is_none().then_some(digest),
+            },
+            python_pipeline: self.python.as_ref().map(|it| with_imports(it, &self.file, &graph)),
             nested_files: compiled.nested_files.into_iter().collect(),
             parameters_file: file_name(self.parameters_file.as_deref()),
             configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
@@ -149,6 +159,27 @@ impl PipelineSource {
         })
     }
 
+    /// The values from the parameters file, the environment and the arguments, for a program that
+    /// converts them itself.
+    pub fn given_values(&self) -> BTreeMap<String, GivenValue> {
+        let read = |path| read_or_report(path, &mut Diagnostics::default());
+        let file = self.parameters_file.as_deref().and_then(read);
+        given_values(&self.parameter_sources(file.as_ref()))
+    }
+
+    fn parameter_sources<'a>(&'a self, file: Option<&'a (String, String)>) -> ParameterSources<'a> {
+        ParameterSources {
+            file: file.map(|(name, text)| (name.as_str(), text.as_str())),
+            environment: &self.environment,
+            inherited: &self.inherited,
+            arguments: &self.arguments,
+            converted: Some(&self.converted),
+            rejects_undeclared: self.rejects_undeclared,
+            values: Some(&self.values),
+            allows_missing: self.is_graph_only,
+        }
+    }
+
     /// The parameters whose values come neither from a default nor from a file.
     fn explicit_parameters(&self) -> BTreeSet<&str> {
         let arguments = self.arguments.iter().filter_map(|it| it.split_once('='));
@@ -156,7 +187,9 @@ impl PipelineSource {
         let variables = self.environment.iter().filter_map(|(variable, _)| {
             parameter::PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))
         });
-        arguments.chain(variables).chain(self.values.keys().map(String::as_str)).collect()
+        let inherited = self.inherited.iter().map(|(name, _)| &**name);
+        let values = self.values.keys().map(String::as_str);
+        arguments.chain(variables).chain(inherited).chain(values).collect()
     }
 }
 
@@ -167,6 +200,25 @@ impl ConfigurationSource {
         let files = self.files.iter().filter_map(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = read_configuration(&Vec::from_iter(files), &self.variables);
         (configuration, diagnostics.merge(found))
+    }
+}
+
+/// Records how the steps import a program. If a retry imported it in another way, all of their
+/// definitions would change.
+fn with_imports(pipeline: &PythonPipeline, file: &Path, graph: &Graph) -> PythonPipeline {
+    let stem = file.with_extension("");
+    let mut modules = graph.tasks.iter().filter_map(|task| match &task.function {
+        Function::Process(TaskCommand::Python(function)) => Some(function.path.split_once(':')?.0),
+        _ => None,
+    });
+    let module = modules.find(|module| stem.ends_with(module.replace('.', "/")));
+    let in_root = graph.tasks.iter().filter(|task| task.environment.working_dir.is_none());
+    let mut variables = in_root.flat_map(|task| &task.environment.env);
+    let search_path = variables.find(|(name, _)| name == PYTHON_PATH_VARIABLE);
+    PythonPipeline {
+        name: pipeline.name.clone(),
+        module: module.unwrap_or_default().to_owned(),
+        search_path: Some(search_path.map(|(_, dirs)| dirs.clone()).unwrap_or_default()),
     }
 }
 

@@ -131,6 +131,13 @@ impl RunContext {
         if self.pipeline_name.is_empty() { &self.pipeline_file } else { &self.pipeline_name }
     }
 
+    /// The files that only define the pipeline, so that their changes show in its steps. A program
+    /// also has the code of steps.
+    pub fn definition_files(&self) -> impl Iterator<Item = &String> {
+        let main = Some(&self.pipeline_file).filter(|file| !file.ends_with(".py"));
+        self.nested_files.keys().chain(main)
+    }
+
     /// The user who started the run. Others may have retried it since.
     pub fn owner(&self) -> Option<&Submitter> {
         self.first_submitter.as_ref().or(self.submitter.as_ref())

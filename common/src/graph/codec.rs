@@ -99,6 +99,7 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         conditions: graph.conditions.iter().map(condition_to_wire).collect(),
         approvals: graph.approvals.clone(),
         step_descriptions: graph.step_descriptions.iter().map(StepDescription::to_wire).collect(),
+        result_json: graph.result.as_ref().map_or("", Value::raw_json).to_owned(),
     }
 }
 
@@ -177,6 +178,25 @@ pub fn decode_parameters(graph: &[u8]) -> Result<Vec<Parameter>, DecodeError> {
     }
     let message = GraphParameters::decode(graph).map_err(|error| malformed(&error.to_string()))?;
     message.parameters.into_iter().map(parameter_from_wire).collect()
+}
+
+/// Decodes only the result of a graph.
+pub fn decode_result(graph: &[u8]) -> Result<Option<Value>, DecodeError> {
+    #[derive(prost::Message)]
+    struct GraphResult {
+        #[prost(string, optional, tag = "13")]
+        json: Option<String>,
+    }
+    let message = GraphResult::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    message.json.map(result_from_wire).transpose()
+}
+
+pub(super) fn result_from_wire(json: String) -> Result<Value, DecodeError> {
+    if json.len() > crate::limits::RESULT_BYTES_MAX {
+        return Err(malformed("the result is too large"));
+    }
+    let value = Value::parse(&json).map_err(|_| malformed("the result is not valid JSON"))?;
+    if value.raw_json() == json { Ok(value) } else { Err(DecodeError::NotCanonical) }
 }
 
 fn task_to_wire(task: &Task) -> wire::Task {

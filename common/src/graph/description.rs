@@ -39,13 +39,15 @@ impl Graph {
         index.ok().map(|index| descriptions[index].text.as_str())
     }
 
-    /// This graph with the descriptions of `other`. Sections beyond those of `other` keep theirs.
+    /// This graph with the descriptions and the result of `other`, none of which affect its steps.
+    /// Sections beyond those of `other` keep their descriptions.
     #[must_use]
     pub fn with_descriptions_of(&self, other: &Graph) -> Graph {
         let is_beyond = |it: &&StepDescription| it.section.0 as usize >= other.sections.len();
         let kept = self.step_descriptions.iter().filter(is_beyond);
         Graph {
             description: other.description.clone(),
+            result: other.result.clone(),
             step_descriptions: other.step_descriptions.iter().chain(kept).cloned().collect(),
             ..self.clone()
         }

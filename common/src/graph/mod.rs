@@ -32,8 +32,8 @@ pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use cache::{CacheDefaults, CachePolicy};
 pub use codec::{
-    DecodeError, decode, decode_at_level, decode_kinds, decode_parameters, decode_task, encode,
-    encode_kinds, encode_task,
+    DecodeError, decode, decode_at_level, decode_kinds, decode_parameters, decode_result,
+    decode_task, encode, encode_kinds, encode_task,
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
 pub use condition::{Condition, FinalizerKind};
@@ -81,6 +81,8 @@ pub struct Graph {
     pub approvals: Vec<String>,
     /// In order of section and node.
     pub step_descriptions: Vec<StepDescription>,
+    /// What the pipeline returns; see [`crate::run_result`].
+    pub result: Option<crate::value::Value>,
 }
 
 impl Graph {

@@ -15,6 +15,7 @@ use dagmar_integrations::container_engine::local_image_digests;
 use dagmar_integrations::sinks::mlflow_tracker;
 
 use crate::data_parameters::DataMode;
+use crate::python::PythonLoader;
 use crate::{ProjectDir, code_snapshot, git, in_place, in_place_snapshot, run_names};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
@@ -25,6 +26,7 @@ pub struct SubmissionBuilder<'a> {
     pub(crate) project: &'a ProjectDir,
     pub(crate) notices: Notices,
     pub(crate) options: RunOptions,
+    python: Option<&'a PythonLoader>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -42,7 +44,19 @@ pub struct RunOptions {
 
 impl<'a> SubmissionBuilder<'a> {
     pub fn new(service: &'a dyn RunService, project: &'a ProjectDir, notices: Notices) -> Self {
-        SubmissionBuilder { service, project, notices, options: RunOptions::default() }
+        SubmissionBuilder {
+            service,
+            project,
+            notices,
+            options: RunOptions::default(),
+            python: None,
+        }
+    }
+
+    /// Lets the builder load Python programs.
+    #[must_use]
+    pub fn with_python(self, loader: &'a PythonLoader) -> Self {
+        SubmissionBuilder { python: Some(loader), ..self }
     }
 
     /// Fails if the service does not support an option.
@@ -58,6 +72,16 @@ impl<'a> SubmissionBuilder<'a> {
                 .with_help("max_parallel: N    on a map or parallel step"));
         }
         Ok(SubmissionBuilder { options, ..self })
+    }
+
+    /// See [`PythonLoader::load`].
+    pub fn load(&self, source: &mut PipelineSource) -> Result<(), Error> {
+        match self.python {
+            Some(loader) => loader.load(source).map(drop),
+            None if source.python.is_none() || source.text.is_some() => Ok(()),
+            None => Err(Error::new(Code::Usage, "this client cannot load Python pipelines")
+                .with_help("use the `dagmar` command")),
+        }
     }
 
     pub fn compile(&self, source: &PipelineSource) -> Result<CompiledPipeline, Diagnostics> {

@@ -4,7 +4,8 @@
 //! handle. The CLI and the Rust SDK both take these steps, for a directory and for a cluster:
 //!
 //! 1. [`source::pipeline`] collects the parameters and the configuration of a pipeline.
-//! 2. [`SubmissionBuilder::compile`] compiles it.
+//! 2. [`SubmissionBuilder::load`] loads it if it is a Python program, and
+//!    [`SubmissionBuilder::compile`] compiles it.
 //! 3. [`SubmissionBuilder::build`] uploads the data and the code, and returns what
 //!    `RunService::submit` takes.
 //!
@@ -21,6 +22,7 @@ mod in_place;
 pub mod in_place_snapshot;
 pub mod pipeline_files;
 mod project_dir;
+pub mod python;
 mod reproduce;
 mod retry;
 pub mod run_names;

@@ -27,10 +27,15 @@ impl SubmissionBuilder<'_> {
             ..RunOptions::default()
         })?;
         let mut source = match file {
-            Some(file) => source::pipeline(self.project, file, overrides.or_recorded(context)),
-            None => source::pipeline_of_run(self.project, record, overrides)?,
+            Some(file) => source::pipeline(
+                self.project,
+                file.or_recorded(context),
+                overrides.or_recorded(context),
+            ),
+            None => self.pipeline_of_run(record, overrides)?,
         };
         source::inherit_parameters(&mut source, record, |_, _| true);
+        builder.load(&mut source)?;
         let pipeline = builder.compile(&source).map_err(RetryRequestError::Invalid)?;
         Ok(builder.with_code(pipeline)?)
     }
@@ -53,8 +58,7 @@ impl SubmissionBuilder<'_> {
                     return Ok(runs);
                 }
                 let context = self.service.run_log(&summary.run_id)?.record.context;
-                let has_file = context.pipeline_digest.is_some()
-                    && root.join(&context.pipeline_file).is_file();
+                let has_file = PipelineFile::of_run(root, &context).is_some();
                 if context.reproduction.is_none()
                     && (has_file || pipeline.is_some())
                     && (self.service.shares_working_tree() || context.project == project)

@@ -89,19 +89,19 @@ impl SubmissionBuilder<'_> {
 
         let root = self.project.root();
         let help = format!("dagmar retry {run} FILE    retries with that pipeline");
-        let (file, is_from_file) = (&context.pipeline_file, context.pipeline_digest.is_some());
-        let file = match &options.file {
-            Some(file) => file.clone(),
-            None if !is_in_project(root, context) => {
+        let file = match (&options.file, PipelineFile::of_run(root, context)) {
+            (Some(file), _) => file.clone().or_recorded(context),
+            (None, _) if !is_in_project(root, context) => {
                 return use_recorded(format!("{run} is from another project"), help);
             }
-            None if is_from_file && root.join(file).is_file() => PipelineFile::at(file),
-            None if has_overrides => {
+            (None, Some(file)) => file,
+            (None, None) if has_overrides => {
                 let message = format!("{run} has no pipeline file to recompile");
                 return Err(Error::new(Code::Usage, message).with_help(help).into());
             }
-            None => {
-                if is_from_file {
+            (None, None) => {
+                if context.pipeline_digest.is_some() {
+                    let file = &context.pipeline_file;
                     self.notices.info(format!(
                         "{file} no longer exists; {run} continues with the submitted version"
                     ));
@@ -127,6 +127,11 @@ impl SubmissionBuilder<'_> {
         if let Some(schedule) = &context.schedule {
             return Ok(Some(format!("the schedule {schedule}")));
         }
+        self.other_user(context)
+    }
+
+    /// The name of the user who started the run, unless it is the caller.
+    pub(crate) fn other_user(&self, context: &RunContext) -> Result<Option<String>, Error> {
         // In a directory, the recorded owner can come from `sudo`, a certificate or a pod even
         // though the run is the caller's. Also, a run without a snapshot has no other code.
         if self.service.shares_working_tree()
@@ -160,10 +165,12 @@ impl SubmissionBuilder<'_> {
         let declared = recorded.decode_graph()?.parameters;
         let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();
         source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
-        let pipeline = builder.compile(&source).map_err(|diagnostics| {
+        let loaded = builder.load(&mut source).map_err(RetryRequestError::Other);
+        let pipeline =
+            loaded.and_then(|()| builder.compile(&source).map_err(RetryRequestError::Invalid));
+        let pipeline = pipeline.inspect_err(|_| {
             let run = shell_quote(record.run_id.as_str());
             self.notices.info(format!("dagmar retry {run} --original    ignores the working tree"));
-            RetryRequestError::Invalid(diagnostics)
         })?;
         let mut current = builder.with_code(pipeline)?;
         // All generations log to one MLflow run.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{PythonPipeline, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
@@ -13,7 +13,7 @@ use dagmar_common::value::Value;
 use dagmar_compiler::{ConfigurationSource, PipelineSource};
 use serde_json::Value as Json;
 
-use crate::ProjectDir;
+use crate::{ProjectDir, SubmissionBuilder};
 
 /// Prefixes of the environment variables for settings, highest precedence first.
 const SETTING_PREFIXES: [&str; 3] = ["DAGMAR_", "RUNNABLE_", "MAGNUS_"];
@@ -22,20 +22,56 @@ const SETTING_PREFIXES: [&str; 3] = ["DAGMAR_", "RUNNABLE_", "MAGNUS_"];
 /// file has selected.
 const DEFAULT_CONFIGURATION_FILES: [&str; 2] = ["runnable-config.yaml", "magnus-config.yaml"];
 
-/// A pipeline in a file, or an inline pipeline with a name that stands for its file.
+/// A pipeline in a file or a program, or an inline pipeline with a name that stands for its file.
 #[derive(Clone, Debug)]
 pub struct PipelineFile {
     path: PathBuf,
     text: Option<String>,
+    python: Option<PythonPipeline>,
 }
 
 impl PipelineFile {
+    /// A YAML file or a compiled graph.
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        PipelineFile { path: path.into(), text: None }
+        PipelineFile { path: path.into(), text: None, python: None }
     }
 
     pub fn inline(name: impl Into<PathBuf>, text: String) -> Self {
-        PipelineFile { path: name.into(), text: Some(text) }
+        PipelineFile { text: Some(text), ..PipelineFile::at(name) }
+    }
+
+    /// Parses `flow.py` or `flow.py:train`; None for any other argument.
+    pub fn python(argument: &Path) -> Option<Self> {
+        let argument = argument.to_str()?;
+        let named = argument.rsplit_once(':').filter(|(path, _)| path.ends_with(".py"));
+        let (path, name) = named.unwrap_or((argument, ""));
+        let python = Some(PythonPipeline { name: name.to_owned(), ..PythonPipeline::default() });
+        path.ends_with(".py").then(|| PipelineFile { python, ..PipelineFile::at(path) })
+    }
+
+    /// The file that a run was compiled from, if `root` has it.
+    pub(crate) fn of_run(root: &Path, context: &RunContext) -> Option<Self> {
+        let exists =
+            context.pipeline_digest.is_some() && root.join(&context.pipeline_file).is_file();
+        let python = context.python_pipeline.clone();
+        exists.then(|| PipelineFile { python, ..PipelineFile::at(&context.pipeline_file) })
+    }
+
+    /// If this is the program of a run, takes what the user has left open from that run.
+    #[must_use]
+    pub fn or_recorded(mut self, context: &RunContext) -> Self {
+        let path = self.path.strip_prefix(".").unwrap_or(&self.path);
+        if let (Some(own), Some(recorded)) = (&mut self.python, &context.python_pipeline)
+            && path == Path::new(context.pipeline_file.trim_start_matches("./"))
+            && (own.name.is_empty() || own.name == recorded.name)
+        {
+            own.clone_from(recorded);
+        }
+        self
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 }
 
@@ -63,6 +99,7 @@ pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) 
     PipelineSource {
         file: file.path,
         text: file.text,
+        python: file.python,
         parameters_file: overrides.parameters_file.or_else(from_environment),
         arguments: overrides.parameters,
         environment: environment(),
@@ -71,26 +108,39 @@ pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) 
     }
 }
 
-/// The current version of the pipeline file and the configuration that an earlier run named.
-pub fn pipeline_of_run(
-    project: &ProjectDir,
-    record: &RunRecord,
-    overrides: Overrides,
-) -> Result<PipelineSource, Error> {
-    let (run, context) = (&record.run_id, &record.context);
-    let file = &context.pipeline_file;
-    if context.pipeline_digest.is_none() || !project.root().join(file).is_file() {
-        let message = format!("the pipeline file of {run} was not found in this directory");
-        return Err(Error::new(Code::NoPipelineFile, message)
-            .with_help(format!("dagmar run FILE --from {run}"))
-            .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
+impl SubmissionBuilder<'_> {
+    /// The current version of the pipeline file and the configuration that an earlier run named.
+    pub fn pipeline_of_run(
+        &self,
+        record: &RunRecord,
+        overrides: Overrides,
+    ) -> Result<PipelineSource, Error> {
+        let (run, context) = (&record.run_id, &record.context);
+        let Some(file) = PipelineFile::of_run(self.project.root(), context) else {
+            let message = format!("the pipeline file of {run} was not found in this directory");
+            return Err(Error::new(Code::NoPipelineFile, message)
+                .with_help(format!("dagmar run FILE --from {run}"))
+                .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
+        };
+        if file.python.is_some()
+            && let Some(owner) = self.other_user(context)?
+        {
+            let message = format!("{run} belongs to {owner}, so you must name its program");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail(format!(
+                    "loading {} executes it on this machine",
+                    context.pipeline_file
+                ))
+                .with_help(format!("dagmar run FILE --from {run}"))
+                .with_help(format!("dagmar reproduce {run} --with-changes --file FILE")));
+        }
+        Ok(pipeline(self.project, file, overrides.or_recorded(context)))
     }
-    Ok(pipeline(project, PipelineFile::at(file), overrides.or_recorded(context)))
 }
 
 /// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
 /// those that the user set explicitly, and the others that `should_inherit` accepts unless a parameters file
-/// replaces them.
+/// replaces them. Hidden parameters are constants of the earlier pipeline, and stay there.
 pub fn inherit_parameters(
     source: &mut PipelineSource,
     record: &RunRecord,
@@ -100,11 +150,10 @@ pub fn inherit_parameters(
     let has_file = source.parameters_file.is_some();
     let inherited = record.initial_parameters.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name)
+            && !parameter::is_hidden(name)
             && (is_explicit(name) || !has_file && should_inherit(name, value))
     });
-    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
-    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));
-    source.environment.splice(0..0, inherited);
+    source.inherited = inherited.cloned().collect();
     source.data_paths.clone_from(&record.context.data_paths);
 }
 

@@ -60,6 +60,12 @@ impl Pipeline {
         self.with("trace", is_traced)
     }
 
+    /// Sets what the pipeline returns. The value `"$name"` refers to a parameter or an output.
+    #[must_use]
+    pub fn result(self, value: impl Into<Json>) -> Self {
+        self.with("result", value)
+    }
+
     /// Sets any other key, such as `time_limit`.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Json>) -> Self {

@@ -41,7 +41,10 @@ const EXTENSION: &str = ".json";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalSchedule {
     directory: PathBuf,
+    /// The argument of `dagmar run`: a path, or for a program `PATH:NAME`.
     file: PathBuf,
+    /// The name under which its runs are listed.
+    pipeline: String,
     /// The cron expression.
     cron: String,
     time_zone: Option<String>,
@@ -60,9 +63,12 @@ impl ScheduleService for StandaloneBackend {
                 let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
                 Some((name.to_owned(), value))
             });
+        let context = &submission.context;
+        let suffix = context.python_pipeline.as_ref().map(|python| format!(":{}", python.name));
         let local = LocalSchedule {
             directory: self.project.root().to_owned(),
-            file: submission.context.pipeline_file.into(),
+            file: format!("{}{}", context.pipeline_file, suffix.unwrap_or_default()).into(),
+            pipeline: context.pipeline().to_owned(),
             cron: schedule.cron.as_str().to_owned(),
             time_zone: schedule.time_zone.clone(),
             arguments: run_arguments,
@@ -177,8 +183,7 @@ impl LocalSchedule {
         let state = self.environment.get("DAGMAR_DIR");
         let project = Project::with_state(&self.directory, state.map(String::as_str));
         let runs = index::read(&project.history()).ok()?.runs;
-        let file = self.file.display().to_string();
-        runs.into_iter().rev().find(|run| run.tag == TAG && run.pipeline == file)
+        runs.into_iter().rev().find(|run| run.tag == TAG && run.pipeline == self.pipeline)
     }
 
     fn into_summary(self, name: String) -> v1::ScheduleSummary {
@@ -235,6 +240,7 @@ mod tests {
         LocalSchedule {
             directory: "/p".into(),
             file: "a.yaml".into(),
+            pipeline: "a.yaml".to_owned(),
             cron: cron.to_owned(),
             time_zone: time_zone.map(str::to_owned),
             arguments: Vec::new(),

@@ -157,7 +157,9 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
         read_only: Some(read_only),
         ..Mount::default()
     };
-    let mut mounts = vec![bind(&spec.project, false), bind(&spec.library, true)];
+    let source = Some(spec.library_source.to_string_lossy().into_owned());
+    let mut mounts =
+        vec![bind(&spec.project, false), Mount { source, ..bind(&spec.library, true) }];
     mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
     mounts.extend(spec.hidden.iter().map(|path| {
         if path.is_dir() {

@@ -29,6 +29,8 @@ pub struct ContainerSpec {
     pub hidden: Vec<PathBuf>,
     /// The directory of the package `dagmar`.
     pub library: PathBuf,
+    /// The copy of it that is mounted there.
+    pub library_source: PathBuf,
     /// The directory of the `step` program; set only for an interactive shell.
     pub tools: Option<PathBuf>,
     /// The variables that the step declares. The worker's other variables are not passed in.
@@ -48,7 +50,7 @@ impl Executor for ContainerExecutor {
 }
 
 impl ContainerSpec {
-    fn for_launch(TaskLaunch { task, project, library }: TaskLaunch<'_>) -> ContainerSpec {
+    fn for_launch(TaskLaunch { task, project, python }: TaskLaunch<'_>) -> ContainerSpec {
         let recorded = task.environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         ContainerSpec {
             image: task.environment.container.clone().unwrap_or_default(),
@@ -56,7 +58,10 @@ impl ContainerSpec {
             project: project.to_owned(),
             working_dir: task_directory(task, project),
             hidden: hidden_paths(task, project),
-            library: library.to_owned(),
+            library: python.library().to_owned(),
+            library_source: python
+                .library_to_mount()
+                .unwrap_or_else(|_| python.library().to_owned()),
             tools: None,
             variables: variables::declared_by(task),
             cpu_millis: task.resources.cpu_millis,

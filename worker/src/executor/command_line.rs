@@ -50,8 +50,7 @@ pub(super) fn command_line(
     }
     // A plugin may run the step on another host, which cannot reach the terminal.
     let executor = if terminal.is_some() { super::built_in(task) } else { super::for_task(task) };
-    let launcher =
-        executor.launcher(TaskLaunch { task, project: directory, library: python.library() });
+    let launcher = executor.launcher(TaskLaunch { task, project: directory, python });
     if !launcher.is_empty() {
         line = line.and_then(|line| line.prefixed_with(&launcher));
     }

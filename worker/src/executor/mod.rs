@@ -22,6 +22,7 @@ pub use trials::TrialReport;
 pub(crate) use trials::spawn_failure_outcome;
 
 use crate::container::ContainerExecutor;
+use crate::task::python::PythonSdk;
 
 /// The exit code of a step that its executor could not start. Docker's client has the same.
 pub(crate) const LAUNCH_FAILED_EXIT_CODE: u8 = 125;
@@ -32,8 +33,7 @@ pub struct TaskLaunch<'a> {
     pub task: &'a Task,
     /// The project, or the trial's copy of it.
     pub project: &'a Path,
-    /// The directory of the Python package `dagmar`.
-    pub library: &'a Path,
+    pub python: &'a PythonSdk,
 }
 
 /// A way to run the command of a task.

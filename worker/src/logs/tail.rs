@@ -2,6 +2,7 @@
 
 use anstream::adapter::strip_str;
 use dagmar_common::limits::{LAST_LINES_BYTES_MAX, LAST_LINES_MAX};
+use dagmar_common::redraw::RedrawFilter;
 
 use super::LogStream;
 
@@ -31,10 +32,14 @@ impl Tail {
 
     /// Returns at most [`LAST_LINES_MAX`] lines and [`LAST_LINES_BYTES_MAX`] bytes, whole lines
     /// where they fit. Invalid UTF-8 becomes U+FFFD; colour codes and other escape sequences are
-    /// removed, since these lines end up in summaries and notifications.
+    /// removed, since these lines end up in summaries and notifications. A progress bar has its
+    /// final state.
     pub fn lines(&self) -> String {
+        let (mut filter, mut bytes) = (RedrawFilter::default(), Vec::new());
+        filter.push(&self.bytes, &mut bytes);
+        filter.finish(&mut bytes);
         // Line by line, so that an unterminated sequence cannot hide the error after it.
-        let text = String::from_utf8_lossy(&self.bytes);
+        let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<String> = text.split('\n').map(|line| strip_str(line).to_string()).collect();
         let text = lines.join("\n");
         let text = text.trim_end_matches(['\n', '\r']);
@@ -78,6 +83,7 @@ mod tests {
         check(&[(Stdout, b"\n\none\n\n")], "one");
         check(&[(Stdout, b"un"), (Stdout, b"done"), (Stderr, b"oh\n")], "undone\noh");
         check(&[(Stdout, b"a\tb\x1b[31m\r\n\xffc\r\n")], "a\tb\r\n\u{fffd}c");
+        check(&[(Stderr, b"\r 0%\r50%\nerror\n")], "50%\nerror");
         check(&[(Stdout, b"\x1b]0;title\n\x1b[1;3"), (Stdout, b"1merror\n\x1b[0m\n")], "error");
     }
 

@@ -1,17 +1,20 @@
 //! Command lines for Python steps, and the choice of their interpreter.
 //!
-//! The worker embeds the Python SDK and writes it to its own directory, so that users do not have
-//! to install it.
+//! The worker embeds the Python SDK and writes it to disk, so that users do not have to install it.
 
 use std::ffi::OsString;
+use std::fs::DirBuilder;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::{fs, io};
 
 use dagmar_common::graph::{
     Notebook, ParameterKind, PythonFunction, ReturnKind, Task, ValueConversion,
 };
 use dagmar_common::ids::Digest;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_supervisor::packed::PackedStrings;
 
 use crate::run_as;
@@ -89,6 +92,8 @@ pub(super) const STARTUP_DIR: &str = "dagmar/runtime/startup";
 pub struct PythonSdk {
     /// The directory that holds the package `dagmar`.
     library: PathBuf,
+    /// The worker's own directory for Python.
+    own_dir: PathBuf,
     /// The virtual environment in which the worker was started.
     virtual_env: Option<PathBuf>,
     /// The directory of the environments that are built for steps; all workers of a user share it.
@@ -97,32 +102,89 @@ pub struct PythonSdk {
     in_place: PathBuf,
 }
 
-impl PythonSdk {
-    /// Writes the package to the worker's directory, unless it is there.
-    pub fn install(root: &Path, inherited: &[(OsString, OsString)]) -> io::Result<PythonSdk> {
+/// The directory in which the processes of this user share the package, and with it its bytecode.
+/// None if there is no such directory that only this user controls.
+pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf> {
+    // Under `sudo`, new files belong to the caller, and steps run as somebody else.
+    if inherited.iter().any(|(name, _)| name == "SUDO_UID") {
+        return None;
+    }
+    let dir = virtual_environment::cache_dir(inherited, Path::new("")).with_file_name("sdk");
+    let user = rustix::process::geteuid().as_raw();
+    let is_own = |dir: &Path| {
+        let nearest = dir.ancestors().find_map(|dir| dir.metadata().ok());
+        nearest.is_some_and(|it| it.uid() == user && it.mode() & 0o002 == 0)
+    };
+    if dir.is_relative() || !is_own(&dir) {
+        return None;
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir).ok()?;
+    // The home directory may be in a repository.
+    write_missing(&dir.join(".gitignore"), "*\n").ok()?;
+    dir.canonicalize().ok().filter(|dir| is_own(dir))
+}
+
+/// Writes those files of the package that `parent` lacks, and returns the library. Several
+/// processes may do so at once.
+fn install_library(parent: &Path) -> io::Result<PathBuf> {
+    // Versioned, because steps can outlive an upgrade of the worker.
+    static VERSION: LazyLock<String> = LazyLock::new(|| {
         let texts = PACKAGE.iter().flat_map(|(name, text)| [*name, *text]);
         let all: Vec<&str> = texts.chain([ALIAS_SHIM]).collect();
-        // Versioned, because steps can outlive an upgrade of the worker.
-        let version = Digest::of(all.join("\0").as_bytes()).to_string();
-        let library = root.join("python").join(&version[..16]);
-        if !library.exists() {
-            let staging = root.join("python").join("unfinished");
-            for &(name, text) in PACKAGE {
-                let path = staging.join("dagmar").join(name);
-                fs::create_dir_all(path.parent().unwrap_or(&staging))?;
-                fs::write(path, text)?;
-            }
-            for name in ALIASES {
-                fs::write(staging.join(name), ALIAS_SHIM)?;
-            }
-            fs::rename(&staging, &library)?;
-        }
+        format!("{:.16}", Digest::of(all.join("\0").as_bytes()))
+    });
+    let library = parent.join(&*VERSION);
+    for &(name, text) in PACKAGE {
+        write_missing(&library.join("dagmar").join(name), text)?;
+    }
+    for name in ALIASES {
+        write_missing(&library.join(name), ALIAS_SHIM)?;
+    }
+    fs::canonicalize(library)
+}
+
+/// The length also finds a file that a power failure has truncated.
+fn write_missing(path: &Path, text: &str) -> io::Result<()> {
+    if path.metadata().is_ok_and(|metadata| metadata.len() == text.len() as u64) {
+        return Ok(());
+    }
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    AtomicFile::write(path, text.as_bytes(), Durability::None).map(drop)
+}
+
+impl PythonSdk {
+    /// Installs the package in `shared`, or else in the worker's directory `root`.
+    pub fn install(
+        root: &Path,
+        shared: Option<&Path>,
+        inherited: &[(OsString, OsString)],
+    ) -> io::Result<PythonSdk> {
+        let own_dir = root.join("python");
+        fs::create_dir_all(&own_dir)?;
+        let own_dir = fs::canonicalize(own_dir)?;
+        let library = shared.and_then(|dir| install_library(dir).ok());
+        let library = library.map_or_else(|| install_library(&own_dir), Ok)?;
         let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
         let virtual_env =
             inherited.iter().find(is_virtual_env).map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::cache_dir(inherited, root);
-        let (library, in_place) = (fs::canonicalize(library)?, PathBuf::new());
-        Ok(PythonSdk { library, virtual_env, environments, in_place })
+        Ok(PythonSdk { library, own_dir, virtual_env, environments, in_place: PathBuf::new() })
+    }
+
+    /// The interpreter of the tasks that select none.
+    pub fn default_interpreter(&self) -> PathBuf {
+        self.interpreter(None, &Task::default(), &self.in_place, None)
+    }
+
+    /// The library as a container engine finds it. The engine can read the worker's directory, but
+    /// may have no access to the user's.
+    pub fn library_to_mount(&self) -> io::Result<PathBuf> {
+        install_library(&self.own_dir)
+    }
+
+    /// The path of a file that only this worker uses.
+    pub(super) fn own_file(&self, name: &str) -> PathBuf {
+        self.own_dir.join(name)
     }
 
     /// Names the project that outlives its trials.
@@ -259,6 +321,7 @@ mod tests {
         let python = |virtual_env: Option<&str>| PythonSdk {
             in_place: PathBuf::new(),
             library: root.clone(),
+            own_dir: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),
         };
@@ -275,19 +338,38 @@ mod tests {
     }
 
     #[test]
-    fn the_package_is_installed_once_and_completely() {
+    fn workers_share_one_library_and_repair_it() {
         let directory = TempDir::new().unwrap();
-        let python = PythonSdk::install(directory.path(), &[]).unwrap();
+        let root = directory.path();
+        let home = [("HOME".into(), root.into())];
+        let shared = shared_library_dir(&home).unwrap();
+        let install = |name| PythonSdk::install(&root.join(name), Some(&shared), &home).unwrap();
+        let first = install("a");
+        let path = |name: &str| first.library.join("dagmar").join(name);
+        let inode = || path("__init__.py").metadata().unwrap().ino();
+        let intact = inode();
+        fs::remove_dir_all(path("runtime")).unwrap();
+        fs::write(path("errors.py"), "").unwrap();
+        let second = install("b");
+        assert!(second.library == first.library && first.library.starts_with(&shared));
         for &(name, text) in PACKAGE {
-            assert_eq!(fs::read_to_string(python.library.join("dagmar").join(name)).unwrap(), text);
+            assert_eq!(fs::read_to_string(path(name)).unwrap(), text);
         }
-        let main = python.library.join("dagmar/runtime/main.py");
-        fs::write(&main, "changed").unwrap();
-        let reinstalled = PythonSdk::install(directory.path(), &[]).unwrap();
-        assert_eq!(
-            (reinstalled.library, fs::read_to_string(&main).unwrap()),
-            (python.library, "changed".into())
-        );
+        assert_eq!(inode(), intact);
+        assert_ne!(first.own_file("ahead"), second.own_file("ahead"));
+    }
+
+    #[test]
+    fn without_a_usable_cache_the_worker_has_its_own_library() {
+        let directory = TempDir::new().unwrap();
+        let file = directory.path().join("file");
+        fs::write(&file, "").unwrap();
+        let sudo = [("HOME".into(), directory.path().into()), ("SUDO_UID".into(), "1".into())];
+        for inherited in [&[][..], &[("HOME".into(), file.clone().into())], &sudo] {
+            assert_eq!(shared_library_dir(inherited), None);
+        }
+        let python = PythonSdk::install(directory.path(), Some(&file), &[]).unwrap();
+        assert_eq!(python.library, python.library_to_mount().unwrap());
     }
 
     #[test]

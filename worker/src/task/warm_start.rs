@@ -85,7 +85,7 @@ impl ColdSteps {
             key.extend(version_files(&task_directory(&start.task, project), top));
         }
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
-        let file = python.library().with_file_name(name);
+        let file = python.own_file(&name);
         argv.push(file.as_os_str().as_bytes());
         extra_arguments.view().iter().for_each(|word| {
             argv.push(word.to_bytes());

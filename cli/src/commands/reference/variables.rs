@@ -52,6 +52,11 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "Turns on the engine's debug log on stderr: a level such as `debug`, or a filter such as \
          `dagmar_worker=debug`.",
     ),
+    (
+        "DAGMAR_REDRAW",
+        "With `1`, `run --logs` and `logs -f` update the progress bars of steps with carriage returns, \
+         although the output is not a terminal. It is meant for Jupyter.",
+    ),
     ("DAGMAR_BIN", "The `dagmar` binary that the Python and Rust SDKs run."),
     ("RUNNABLE_RUN_ID", "The id of a new run, like `--run-id`."),
     ("NO_COLOR", "Turns off coloured output, unless `--color always` is given."),

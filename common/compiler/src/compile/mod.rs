@@ -26,11 +26,13 @@ use crate::spec::{
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
 pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph {
+    let (result, returned) = spec.result.map(|it| (it.value, it.reference)).unzip();
     let mut lowering = Lowering {
         graph: Graph {
             name: spec.name,
             description: spec.description,
             time_limit: spec.time_limit,
+            result,
             ..Graph::default()
         },
         tasks: HashMap::new(),
@@ -50,6 +52,9 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     propagate_between_tasks(&mut lowering.graph.tasks);
     let graph = lowering.graph.finish();
     references::check(&graph, &lowering.references, report);
+    if let Some(name) = returned.flatten() {
+        references::check_result(&graph, &name, report);
+    }
     graph
 }
 

@@ -32,10 +32,7 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
         return;
     }
     let declared: BTreeSet<&str> = graph.parameters.iter().map(|it| it.name.as_str()).collect();
-    let returns = graph.tasks.iter().flat_map(|task| &task.returns);
-    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
-    let failures = allowances.map(|allowance| allowance.failures_as.as_str());
-    let returned: BTreeSet<&str> = returns.map(|it| it.name.as_str()).chain(failures).collect();
+    let returned = returned_names(graph);
     for step in steps {
         let Providers { frame_names, has_upstream } = providers(graph, step.section, step.node);
         for reference in &step.names {
@@ -72,6 +69,26 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             }
         }
     }
+}
+
+/// Checks the name in `result: $name`.
+pub(super) fn check_result(graph: &Graph, name: &Spanned<String>, report: &mut Report<'_>) {
+    let mut known = returned_names(graph);
+    known.extend(graph.parameters.iter().map(|parameter| parameter.name.as_str()));
+    if known.contains(name.value.as_str()) || report.has_errors() {
+        return;
+    }
+    let message = format!("`{}` is not a declared parameter or output", sanitize(&name.value));
+    let help = did_you_mean(&name.value, known)
+        .unwrap_or_else(|| "declare it under `returns` in the step that writes it".to_owned());
+    report.warning(DiagnosticCode::UndeclaredReference, name.span, message).help(help);
+}
+
+fn returned_names(graph: &Graph) -> BTreeSet<&str> {
+    let returns = graph.tasks.iter().flat_map(|task| &task.returns);
+    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
+    let failures = allowances.map(|allowance| allowance.failures_as.as_str());
+    returns.map(|it| it.name.as_str()).chain(failures).collect()
 }
 
 fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {

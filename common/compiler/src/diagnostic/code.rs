@@ -150,7 +150,8 @@ codes! {
     ParameterType = "E0131",
     fix: "Pass a value of that type, or change the declaration.";
 
-    /// A `-p` argument lacks a name or a value, or repeats a name.
+    /// A `-p` argument lacks a name or a value, repeats a name, or has a name that cannot be set: one
+    /// that starts with `_`, or that a Python pipeline does not have.
     ParameterArgument = "E0132",
     fix: "Pass each parameter once, as `-p NAME=VALUE`.";
 

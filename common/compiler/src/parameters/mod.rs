@@ -1,6 +1,7 @@
-//! The initial parameters of a run. Precedence, lowest first: defaults, file, environment,
-//! arguments.
+//! The initial parameters of a run. Precedence, lowest first: defaults, file, an earlier run,
+//! environment, arguments.
 
+mod given;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -9,9 +10,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use dagmar_common::graph::{Parameter, ParameterKind};
+use dagmar_common::parameter;
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
+pub use self::given::GivenValue;
+pub(crate) use self::given::given_values;
 use crate::diagnostic::{DiagnosticCode, Diagnostics, Report, SourceLocation, sanitize};
 use crate::source::Source;
 use crate::spec::describe_kind;
@@ -34,8 +38,15 @@ pub struct ParameterSources<'a> {
     pub file: Option<(&'a str, &'a str)>,
     /// The environment of the process; variables that are not parameters are ignored.
     pub environment: &'a [(String, String)],
+    /// The values of an earlier run. They override only the file.
+    pub inherited: &'a [(Arc<str>, Value)],
     /// Arguments `name=value`.
     pub arguments: &'a [String],
+    /// What a Python pipeline has read from the file, the environment and the arguments. It
+    /// replaces their texts.
+    pub converted: Option<&'a Map<String, Json>>,
+    /// Whether an argument for an undeclared parameter is an error.
+    pub rejects_undeclared: bool,
     /// Values from a program, which keep their types.
     pub values: Option<&'a Map<String, Json>>,
     /// Whether missing values may be supplied later, when a run starts.
@@ -58,7 +69,7 @@ pub fn initial_values(
     let positions = parameters.iter().enumerate();
     let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
     let (positions, is_exhaustive) = (positions.collect(), *is_exhaustive);
-    let declared = &DeclarationIndex { parameters, locations, is_exhaustive, positions };
+    let declared = &DeclarationIndex { parameters, locations, is_exhaustive, positions, inputs };
     let (file_name, file_text) = inputs.file.unwrap_or_default();
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
@@ -71,8 +82,10 @@ pub fn initial_values(
     if inputs.file.is_some() {
         sources::from_file(&source, declared, &mut values, &mut report);
     }
+    sources::from_earlier_run(inputs.inherited, declared, &mut values, &mut report);
     sources::from_environment(inputs.environment, declared, &mut values, &mut report);
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
+    sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
     // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
@@ -100,6 +113,7 @@ struct DeclarationIndex<'a> {
     locations: &'a [SourceLocation],
     is_exhaustive: bool,
     positions: HashMap<&'a str, usize>,
+    inputs: &'a ParameterSources<'a>,
 }
 
 impl<'a> DeclarationIndex<'a> {
@@ -111,14 +125,28 @@ impl<'a> DeclarationIndex<'a> {
         self.find(name).map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
-    /// Warns about a name that the pipeline does not declare, if it declares any.
-    fn warn_if_undeclared(&self, name: &str, report: &mut Report<'_>) {
-        if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
-            let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
-            let message = format!("parameter {name} is not declared in the pipeline");
+    fn is_converted(&self, name: &str) -> bool {
+        self.inputs.converted.is_some_and(|converted| converted.contains_key(name))
+    }
+
+    /// Reports a name that the pipeline does not declare. One that declares none accepts any, unless
+    /// it is a function.
+    fn check_declared(&self, name: &str, report: &mut Report<'_>) {
+        if !self.is_exhaustive || self.find(name).is_some() {
+            return;
+        }
+        let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
+        let names: Vec<&str> = names.filter(|name| !parameter::is_hidden(name)).collect();
+        let suggestion = did_you_mean(name, names.iter().copied());
+        if self.inputs.rejects_undeclared {
+            let message = format!("the pipeline has no parameter {name}");
+            let all = (!names.is_empty()).then(|| format!("its parameters: {}", names.join(", ")));
             report
-                .warning(DiagnosticCode::UndeclaredParameter, None, message)
-                .help_if(did_you_mean(name, names));
+                .error(DiagnosticCode::ParameterArgument, None, message)
+                .help_if(suggestion.or(all));
+        } else if !names.is_empty() {
+            let message = format!("parameter {name} is not declared in the pipeline");
+            report.warning(DiagnosticCode::UndeclaredParameter, None, message).help_if(suggestion);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The sources of parameters: a file, the environment, arguments.
+//! The sources of parameters: a file, an earlier run, the environment, arguments.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -44,6 +44,9 @@ pub(super) fn from_file(
             report.error(DiagnosticCode::Declaration, name.span, message);
             continue;
         }
+        if declared.is_converted(name.value) {
+            continue;
+        }
         let exact = json.get(name.value).map(Value::from_json);
         let Some(found) = exact.or_else(|| to_value(value, report)) else { continue };
         let typed = read_typed(declared.kind_of(name.value), value, found.clone());
@@ -52,6 +55,31 @@ pub(super) fn from_file(
         } else {
             let message = declared.mismatch(name.value, &sanitize(found.raw_json()));
             report.error(DiagnosticCode::ParameterType, value.span(), message);
+        }
+    }
+}
+
+/// Takes recorded values. The declared type may have changed since.
+pub(super) fn from_earlier_run(
+    inherited: &[(Arc<str>, Value)],
+    declared: &DeclarationIndex<'_>,
+    values: &mut Values,
+    report: &mut Report<'_>,
+) {
+    let is_replaced = |name: &str| {
+        let mut explicit = declared.inputs.arguments.iter().filter_map(|it| it.split_once('='));
+        declared.is_converted(name) || explicit.any(|(other, _)| other == name)
+    };
+    for (name, recorded) in inherited.iter().filter(|(name, _)| !is_replaced(name)) {
+        let kind = declared.kind_of(name);
+        let typed = Some(recorded.clone()).filter(|value| accepts_input(kind, value));
+        if let Some(value) = typed.or_else(|| parse_input(kind, recorded.raw_json())) {
+            values.insert(name.clone(), value);
+        } else {
+            let message = declared.mismatch(name, &sanitize(recorded.raw_json()));
+            let help =
+                format!("the value comes from the earlier run; replace it with `-p {name}=…`");
+            report.error(DiagnosticCode::ParameterType, None, message).help(help);
         }
     }
 }
@@ -67,7 +95,8 @@ pub(super) fn from_environment(
         for (variable, text) in environment {
             let is_known = |name: &str| declared.find(name).is_some();
             let name = parameter::name_after_prefix(prefix, variable, is_known);
-            let Some(name) = name.filter(|name| parameter::is_name(name)) else { continue };
+            let name = name.filter(|name| parameter::is_name(name) && !declared.is_converted(name));
+            let Some(name) = name else { continue };
             let kind = declared.kind_of(&name);
             match kind.parse_variable(text).or_else(|| parse_input(kind, text)) {
                 Some(value) => {
@@ -106,7 +135,15 @@ pub(super) fn from_arguments(
             report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
         }
-        declared.warn_if_undeclared(name, report);
+        if parameter::is_hidden(name) {
+            let message = format!("-p {}: names that start with `_` are reserved", sanitize(name));
+            report.error(DiagnosticCode::ParameterArgument, None, message);
+            continue;
+        }
+        if declared.is_converted(name) {
+            continue;
+        }
+        declared.check_declared(name, report);
         match parse_input(declared.kind_of(name), text) {
             Some(value) => {
                 values.insert(name.into(), value);
@@ -134,7 +171,7 @@ pub(super) fn from_program(
                 .help(parameter::NAME_RULE);
             continue;
         }
-        declared.warn_if_undeclared(name, report);
+        declared.check_declared(name, report);
         let (kind, value) = (declared.kind_of(name), Value::from_json(json));
         let typed = match json {
             _ if accepts_input(kind, &value) => Some(value.clone()),

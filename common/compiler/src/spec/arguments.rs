@@ -6,7 +6,7 @@ use dagmar_common::graph::StepArgument;
 use dagmar_common::template::{Template, is_reference_name};
 use dagmar_common::value::Value;
 
-use super::field_reader::Fields;
+use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{ModeSpec, StepKind};
 use crate::diagnostic::{DiagnosticCode, Report};
@@ -26,23 +26,30 @@ pub(super) fn read(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Vec<S
         if !check_parameter_name(name, report) {
             continue;
         }
-        warn_about_literals(value, true, report);
-        let Some(value) = to_value(value, report) else { continue };
-        let (name, text) = (name.value.to_owned(), value.as_text().unwrap_or_default());
-        arguments.push(match (source_in(&text), text.strip_prefix("$$")) {
-            (Some(from), _) => StepArgument::Parameter { name, from: from.to_owned() },
-            (None, Some(rest)) => {
-                StepArgument::Value { name, value: Value::text(&format!("${rest}")) }
-            }
-            (None, None) => StepArgument::Value { name, value },
-        });
+        arguments.extend(read_entry("with", Field { key: name, value }, report));
     }
     arguments.sort_by(|a, b| a.name().cmp(b.name()));
     Some(arguments)
 }
 
+/// Reads a literal or a `$name` under `key`.
+pub(super) fn read_entry(
+    key: &str,
+    entry: Field<'_>,
+    report: &mut Report<'_>,
+) -> Option<StepArgument> {
+    warn_about_literals(key, entry.value, true, report);
+    let value = to_value(entry.value, report)?;
+    let (name, text) = (entry.key.value.to_owned(), value.as_text().unwrap_or_default());
+    Some(match (source_in(&text), text.strip_prefix("$$")) {
+        (Some(from), _) => StepArgument::Parameter { name, from: from.to_owned() },
+        (None, Some(rest)) => StepArgument::Value { name, value: Value::text(&format!("${rest}")) },
+        (None, None) => StepArgument::Value { name, value },
+    })
+}
+
 /// Warns about text that its author probably expects to be substituted.
-fn warn_about_literals(yaml: Yaml<'_>, is_whole_value: bool, report: &mut Report<'_>) {
+fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: &mut Report<'_>) {
     match yaml.view() {
         View::Scalar(scalar) => {
             let text = scalar.text;
@@ -57,11 +64,15 @@ fn warn_about_literals(yaml: Yaml<'_>, is_whole_value: bool, report: &mut Report
                         scalar.span,
                         "this text is passed unchanged".to_owned(),
                     )
-                    .help("in `with`, only a whole value such as `$name` refers to a parameter");
+                    .help(format!(
+                        "in `{key}`, only a whole value such as `$name` refers to a parameter"
+                    ));
             }
         }
-        View::List(list) => list.iter().for_each(|it| warn_about_literals(it, false, report)),
-        View::Map(map) => map.iter().for_each(|(_, it)| warn_about_literals(it, false, report)),
+        View::List(list) => list.iter().for_each(|it| warn_about_literals(key, it, false, report)),
+        View::Map(map) => {
+            map.iter().for_each(|(_, it)| warn_about_literals(key, it, false, report))
+        }
         View::Invalid => {}
     }
 }

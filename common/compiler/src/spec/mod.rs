@@ -20,6 +20,7 @@ mod pipeline;
 mod placement;
 pub(crate) mod plugin;
 mod python;
+mod result;
 mod retry_and_limits;
 pub(crate) mod returns;
 mod schedule;
@@ -35,6 +36,7 @@ use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
 pub(crate) use parameter::{ParameterSpec, accepts_input, describe_kind, parse_input, read_typed};
 pub(crate) use pipeline::{read, report_empty};
+pub(crate) use result::ResultSpec;
 
 use crate::condition::References;
 use crate::source::{SourceSpan, Spanned};
@@ -47,6 +49,7 @@ pub(crate) struct PipelineSpec<'t> {
     pub parameters: Vec<ParameterSpec<'t>>,
     pub time_limit: Option<Span>,
     pub schedule: Option<Schedule>,
+    pub result: Option<ResultSpec>,
     pub root: SectionSpec<'t>,
 }
 

@@ -98,6 +98,9 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json.end_object()?;
         let record = self.header.record;
         step::write_parameters(&mut self.json, "parameters", &record.final_parameters)?;
+        if let Some(result) = &self.header.graph.result {
+            self.json.field("result", result.raw_json())?;
+        }
         run_config::write(&mut self.json, self.header)?;
         self.write_environments()?;
         self.json.field("generation", record.generation)?;

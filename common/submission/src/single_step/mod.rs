@@ -11,7 +11,8 @@ use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
-    self, Composite, CompositeMode, Graph, NodeKind, SectionBuilder, StepArgument, Task,
+    self, Composite, CompositeMode, Function, Graph, NodeKind, SectionBuilder, StepArgument, Task,
+    TaskCommand,
 };
 use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
@@ -55,10 +56,11 @@ impl SubmissionBuilder<'_> {
         let run_log = self.service.run_log(&run)?;
         source.data_paths.clone_from(&run_log.record.context.data_paths);
         let inputs = StepInputs::recorded(run_log, path, attempt)?;
-        // Passed as variables, they are parsed by their declared types. The last duplicate wins.
-        let values = inputs.values.iter();
-        let variables = values.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));
-        source.environment.extend(variables);
+        let is_recorded = |variable: &str| {
+            inputs.values.iter().any(|(name, _)| parameter::variable(name) == variable)
+        };
+        source.environment.retain(|(variable, _)| !is_recorded(variable));
+        source.inherited.clone_from(&inputs.values);
         Ok(RecordedStep { run, inputs })
     }
 
@@ -66,9 +68,16 @@ impl SubmissionBuilder<'_> {
     /// inputs.
     fn latest_full_run(&self, file: &Path) -> Result<Option<RunId>, Error> {
         let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
-        let file = file.display().to_string();
-        if runs.iter().any(|run| run.pipeline == file) {
-            runs.retain(|run| run.pipeline == file);
+        // A run is listed under the name of its pipeline, or else under its file.
+        let (file, mut is_of_file) = (file.display().to_string(), BTreeMap::new());
+        for run in &runs {
+            is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {
+                let recorded = || self.service.run_log(&run.run_id).map(|it| it.record.context);
+                run.pipeline == file || recorded().is_ok_and(|it| it.pipeline_file == file)
+            });
+        }
+        if is_of_file.values().any(|is_match| *is_match) {
+            runs.retain(|run| is_of_file[&run.pipeline]);
         }
         if runs.iter().any(|run| run.counts.total() > 1) {
             runs.retain(|run| run.counts.total() != 1);
@@ -89,9 +98,12 @@ impl SubmissionBuilder<'_> {
         let (from, inputs) = recorded.map(|it| (it.run, it.inputs)).unzip();
         let mut inputs = inputs.unwrap_or_default();
         let explicit = source.arguments.iter().filter_map(|argument| argument.split_once('='));
-        inputs.overrides.extend(explicit.map(|(name, _)| Arc::from(name)));
+        let explicit: Vec<&str> = explicit.map(|(name, _)| name).collect();
+        inputs.overrides.extend(explicit.iter().copied().map(Arc::from));
         let mut step =
             SingleStep::extract(&full_graph, step, pipeline.parameters, inputs, self.service)?;
+        step.set_arguments(&explicit);
+        step.check_arguments(&full_graph, from.as_ref())?;
         if self.options.is_interactive {
             step.make_interactive();
         }
@@ -114,6 +126,7 @@ impl SubmissionBuilder<'_> {
             preceding_steps: step.preceding_steps,
             // A retry must not compile the whole pipeline in place of this step.
             pipeline_digest: None,
+            python_pipeline: None,
             ..pipeline.context
         };
         Ok(CompiledPipeline {
@@ -225,11 +238,16 @@ impl SingleStep {
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
         root.node(pipeline.section(section).name(node), NodeKind::Task(TaskNo(0)), true);
+        let mut task = location.task.clone();
+        if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
+            // One call has nothing to share a process with, and a debugger needs its own.
+            function.is_resident = false;
+        }
         let graph = Graph {
             name: pipeline.name.clone(),
             description: pipeline.description.clone(),
             parameters: pipeline.parameters.clone(),
-            tasks: vec![location.task.clone()],
+            tasks: vec![task],
             sections: vec![root.finish()],
             ..Graph::default()
         };
@@ -242,6 +260,56 @@ impl SingleStep {
 
     pub fn task(&mut self) -> &mut Task {
         &mut self.graph.tasks[0]
+    }
+
+    /// Lets `-p` set an entry of `with` by its own name, unless the pipeline has such a parameter.
+    fn set_arguments(&mut self, explicit: &[&str]) {
+        let Graph { tasks, parameters: declared, .. } = &mut self.graph;
+        for argument in tasks.iter_mut().flat_map(|task| task.arguments.iter_mut().flatten()) {
+            let name = argument.name().to_owned();
+            if explicit.contains(&name.as_str())
+                && declared.iter().all(|parameter| parameter.name != name)
+                && let Some((_, value)) = self.parameters.iter().find(|(other, _)| **other == *name)
+            {
+                *argument = StepArgument::Value { name, value: value.clone() };
+            }
+        }
+    }
+
+    /// Fails if `with` refers to values that the step does not have, and says where they come from.
+    fn check_arguments(&self, pipeline: &Graph, from: Option<&RunId>) -> Result<(), Error> {
+        let has = |source: &str| self.parameters.iter().any(|(name, _)| **name == *source);
+        let arguments = self.graph.tasks.iter().flat_map(|task| task.arguments.iter().flatten());
+        let sources = arguments.filter_map(|argument| Some((argument.name(), argument.source()?)));
+        let missing: Vec<_> = sources.filter(|(_, source)| !has(source)).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let step = self.graph.root().name(NodeNo(0));
+        let mut error = Error::new(Code::Usage, format!("{step} needs values from other steps"));
+        for (name, source) in &missing {
+            let mut steps = pipeline.steps();
+            let producer = steps.find(|(_, task)| task.returns.iter().any(|it| it.name == *source));
+            let name =
+                if parameter::is_hidden(name) { "an argument".into() } else { format!("`{name}`") };
+            error = error.with_detail(match producer {
+                Some((path, _)) => {
+                    format!("{name} comes from the step {}", format_step_path(&path))
+                }
+                None => format!("{name} comes from `{source}`"),
+            });
+        }
+        let error = match from {
+            Some(run) => error.with_detail(format!("the step had other inputs in {run}")),
+            None => error.with_help("add --from RUN to use the inputs that it had in that run"),
+        };
+        let settable = missing.iter().find(|(name, _)| {
+            !parameter::is_hidden(name) && pipeline.parameters.iter().all(|it| it.name != *name)
+        });
+        Err(match settable {
+            Some((name, _)) => error.with_help(format!("add -p {name}=VALUE to give it a value")),
+            None => error,
+        })
     }
 
     /// For a step that a person operates: it always runs, once, and without a time limit.

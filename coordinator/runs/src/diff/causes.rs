@@ -159,6 +159,11 @@ impl CauseList {
 
 fn subject(kind: CauseKind, name: &str) -> String {
     let noun = match kind {
+        CauseKind::Parameter | CauseKind::ParameterFile
+            if dagmar_common::parameter::is_hidden(name) =>
+        {
+            return "constant".to_owned();
+        }
         CauseKind::Parameter => "parameter",
         CauseKind::ParameterFile => "parameter file",
         CauseKind::ProjectFile | CauseKind::ExternalFile => "file",
@@ -648,7 +653,7 @@ impl<'a> Search<'a> {
     /// The changes of these files are reported by key.
     fn is_pipeline_file(&self, path: &Path) -> bool {
         self.sides.iter().map(|side| &side.record.context).any(|context| {
-            let mut files = context.nested_files.keys().chain([&context.pipeline_file]);
+            let mut files = context.definition_files();
             files.any(|file| Path::new(file.trim_start_matches("./")) == path)
         })
     }

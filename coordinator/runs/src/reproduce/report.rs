@@ -346,7 +346,7 @@ impl<'a> Comparison<'a> {
         let current = new.load_snapshot(self.blobs, new.last_snapshot())?;
         let used = new.load_snapshot(self.blobs, fresh.or(new.last_snapshot()))?;
         let written = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written);
-        let pipelines = context.nested_files.keys().chain([&context.pipeline_file]).map(Path::new);
+        let pipelines = context.definition_files().map(Path::new);
         let ignored: HashSet<&Path> = written.chain(pipelines).collect();
         let paths: BTreeSet<&Path> =
             before.files().chain(current.files()).map(|(path, _)| path).collect();

@@ -338,7 +338,7 @@ fn changed_files(
     root: Option<&Path>,
 ) -> Vec<Difference> {
     let context = &record.context;
-    let pipelines = context.nested_files.keys().chain([&context.pipeline_file]);
+    let pipelines = context.definition_files();
     let pipelines: BTreeSet<_> = pipelines.map(|file| without_dots(Path::new(file))).collect();
     // Nothing records the files that an untraced step creates in place without storing them.
     let appeared_during_run = |path: &Path| {

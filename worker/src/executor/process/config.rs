@@ -40,6 +40,8 @@ pub struct ExecutorConfig {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: GpuOffer,
+    /// Where the Python SDK is installed for all runs of a user. None: in `root`.
+    pub shared_python: Option<PathBuf>,
     /// Gives trials their scratch directories and their data. None: they have neither.
     pub attempts: Option<Attempts>,
     /// Reads the texts of large values.
@@ -67,6 +69,7 @@ impl ExecutorConfig {
             grace: TERMINATION_GRACE_PERIOD,
             on_disconnect,
             mutexes: None,
+            shared_python: None,
             read_large_value: large_value::no_catalog(),
             secret_caches: Arc::default(),
             terminal: None,
@@ -82,7 +85,7 @@ impl ExecutorConfig {
 
     /// The Python side of this worker.
     pub(super) fn install_python(&self) -> io::Result<PythonSdk> {
-        PythonSdk::install(&self.root, &self.environment)
+        PythonSdk::install(&self.root, self.shared_python.as_deref(), &self.environment)
             .map(|python| python.in_place(&self.directory))
     }
 

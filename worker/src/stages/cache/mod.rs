@@ -48,6 +48,8 @@ pub struct ExecutorLink {
     pub logs: Option<Arc<LogStore>>,
     /// Steps run on a terminal, where a debugger may need ptrace, and are therefore not traced.
     pub has_terminal: bool,
+    /// The directory of the Python SDK, if it is outside of the worker's.
+    pub shared_python: Option<PathBuf>,
 }
 
 /// The cache's part of a worker.
@@ -93,7 +95,8 @@ impl Workspaces {
         let Some(own) = self.directory.parent() else { return Vec::new() };
         let own = canonical(own);
         if self.remote.is_none() {
-            return vec![own];
+            let python = self.cache.executor.get().and_then(|it| it.shared_python.clone());
+            return std::iter::once(own).chain(python).collect();
         }
         // A daemon's directory also holds the home of the task user.
         ["workspaces", "scratch", "inputs", "tasks", "python"].map(|name| own.join(name)).into()

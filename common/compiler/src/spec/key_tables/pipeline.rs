@@ -74,6 +74,13 @@ pub const PIPELINE: Keys = Keys {
         )
         .guide("guides/parameters"),
         key(
+            "result",
+            Any,
+            "What the pipeline returns: `$name` for the final value of a parameter or an output, or \
+             any other value of up to 1 MiB. `dagmar run` and `dagmar show` print it if it is short.",
+        )
+        .guide("guides/parameters"),
+        key(
             "schedule",
             Either(&[Text, Mapping(&SCHEDULE)]),
             "A cron expression that triggers runs, such as `0 6 * * MON-FRI`. It takes effect \

@@ -1,0 +1,68 @@
+//! `dagmar run FILE --help`: the help of one pipeline.
+
+use std::path::Path;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser as _};
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::graph;
+
+use super::run::RunArguments;
+use super::{Arguments, Command};
+use crate::exit::Exit;
+use crate::failure::{CommandResult, Failure};
+use crate::options::ParameterArguments;
+use crate::render::pipeline_help;
+use crate::session::{Session, print_lines};
+use crate::source;
+
+/// The options of `run` that the help lists, by their ids.
+const OPTIONS: [&str; 8] = ["param", "params", "logs", "dry_run", "step", "from", "jobs", "on"];
+
+/// Prints the help if `error` stands for `--help` together with a pipeline file.
+pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
+    if error.kind() != ErrorKind::DisplayHelp {
+        return None;
+    }
+    let words = std::env::args_os().filter(|word| word != "--help" && word != "-h");
+    let Arguments { command, color, .. } = Arguments::try_parse_from(words).ok()?;
+    let Command::Run(RunArguments { file: Some(file), parameters, .. }) = command? else {
+        return None;
+    };
+    let session = Session::new(color).ok()?;
+    let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
+    is_pipeline.then(|| {
+        let printed = print(&session, &file, parameters);
+        printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, false))
+    })
+}
+
+fn print(session: &Session, file: &Path, parameters: ParameterArguments) -> CommandResult {
+    // The values may be what the user needs help with.
+    let parameters = ParameterArguments { config: parameters.config, ..Default::default() };
+    let mut source =
+        source::build(session, source::locate(session, "run", Some(file))?, &parameters);
+    (source.parameters_file, source.environment, source.is_graph_only) = (None, Vec::new(), true);
+    let signature = session.python.load(&mut source)?;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let graph =
+        graph::decode(&compiled.graph).map_err(|it| Error::new(Code::Internal, it.to_string()))?;
+    let file = shell_quote(&file.to_string_lossy());
+    print_lines(pipeline_help::lines(&file, &graph, &signature, &options()))?;
+    Ok(Exit::Success)
+}
+
+/// Each option with the first sentence of its help.
+fn options() -> Vec<(String, String)> {
+    let mut dagmar = Arguments::command();
+    dagmar.build();
+    let arguments = || dagmar.find_subcommand("run").into_iter().flat_map(|it| it.get_arguments());
+    let options = OPTIONS.iter().filter_map(|id| {
+        let option = arguments().find(|argument| argument.get_id() == id)?;
+        let short = option.get_short().map_or("    ".to_owned(), |short| format!("-{short}, "));
+        let help = option.get_help()?.to_string();
+        let sentence = help.split(". ").next()?.split(" [").next()?;
+        Some((format!("{short}{option}"), sentence.to_owned()))
+    });
+    options.collect()
+}

@@ -1,0 +1,71 @@
+//! The help of one pipeline: its description, its parameters and how to run it.
+
+use dagmar_common::error::shell_quote;
+use dagmar_common::graph::{Graph, Parameter, ParameterKind};
+use dagmar_common::parameter::is_hidden;
+use dagmar_common::record::display::describe_references;
+use dagmar_submission::python::PythonSignature;
+
+use super::text::{escaped, padded, truncate, width};
+
+const DEFAULT_WIDTH_MAX: usize = 60;
+
+/// `file` is quoted for the shell. Each of the `options` is a flag with its description.
+pub fn lines(
+    file: &str,
+    graph: &Graph,
+    signature: &PythonSignature,
+    options: &[(String, String)],
+) -> Vec<String> {
+    let mut lines: Vec<String> = graph.description.trim().lines().map(escaped).collect();
+    lines.extend((!lines.is_empty()).then(String::new));
+    lines.push(format!("Usage: dagmar run {file} [OPTIONS]"));
+    let parameters: Vec<&Parameter> =
+        graph.parameters.iter().filter(|parameter| !is_hidden(&parameter.name)).collect();
+    let rows: Vec<_> = parameters.iter().map(|parameter| row(parameter, signature)).collect();
+    add_section(&mut lines, "Parameters:", &rows);
+    add_section(&mut lines, "Options:", options);
+
+    let mut shown: Vec<_> = parameters.iter().filter(|it| it.default.is_none()).collect();
+    if shown.is_empty() {
+        shown.extend(parameters.first());
+    }
+    let arguments = shown.into_iter().map(|parameter| {
+        format!(" -p {}", shell_quote(&format!("{}={}", parameter.name, example(parameter.kind))))
+    });
+    let example = format!("  dagmar run {file}{}", escaped(&arguments.collect::<String>()));
+    lines.extend([String::new(), "Example:".to_owned(), example, String::new()]);
+    lines.push("All options: dagmar run --help".to_owned());
+    lines
+}
+
+/// `epochs: int` and `Passes over the data [default: 10]`
+fn row(parameter: &Parameter, signature: &PythonSignature) -> (String, String) {
+    let python = signature.get(&parameter.name).cloned().unwrap_or_default();
+    let kind = python.annotation.unwrap_or_else(|| parameter.kind.as_str().to_owned());
+    let declared = || Some(describe_references(parameter.default.as_ref()?).raw_json().to_owned());
+    let default = python.default.or_else(declared).map_or("[required]".to_owned(), |default| {
+        format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
+    });
+    let words: Vec<&str> = parameter.description.split_whitespace().chain([&*default]).collect();
+    (escaped(&format!("{}: {kind}", parameter.name)), escaped(&words.join(" ")))
+}
+
+fn example(kind: ParameterKind) -> &'static str {
+    match kind {
+        ParameterKind::Boolean => "true",
+        ParameterKind::Integer => "1",
+        ParameterKind::Number => "0.5",
+        ParameterKind::List => "[A, B]",
+        ParameterKind::Object => "{\"KEY\": VALUE}",
+        ParameterKind::File => "FILE",
+        ParameterKind::Dir => "DIR",
+        ParameterKind::Any | ParameterKind::Text => "VALUE",
+    }
+}
+
+fn add_section(lines: &mut Vec<String>, heading: &str, rows: &[(String, String)]) {
+    let Some(columns) = rows.iter().map(|(name, _)| width(name)).max() else { return };
+    lines.extend([String::new(), heading.to_owned()]);
+    lines.extend(rows.iter().map(|(name, text)| format!("  {}  {text}", padded(name, columns))));
+}

@@ -1,0 +1,67 @@
+//! The values that a user gave, before any type is applied to them.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::graph::ParameterKind;
+use dagmar_common::parameter::{self, PREFIXES};
+use dagmar_common::value::Value;
+
+use super::ParameterSources;
+use crate::diagnostic::Report;
+use crate::source::Source;
+use crate::yaml::{self, View, to_value};
+
+/// One value from an argument, a variable or a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GivenValue {
+    /// The value if nothing is known about its type.
+    pub inferred: Value,
+    /// How it was written; None for a list, a mapping or a quoted string in a file.
+    pub text: Option<String>,
+    /// Where it was written: `-p`, or the name of a variable or a file.
+    pub origin: String,
+}
+
+/// The values that take effect, apart from defaults and recorded ones. Errors are left to
+/// [`super::initial_values`].
+pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, GivenValue> {
+    let mut given = sources.file.and_then(from_file).unwrap_or_default();
+    for (name, _) in sources.inherited {
+        given.remove(&**name);
+    }
+    for prefix in PREFIXES {
+        for (variable, text) in sources.environment {
+            let Some(name) = parameter::name_after_prefix(prefix, variable, |_| false) else {
+                continue;
+            };
+            // Steps receive strings in quotes.
+            let unquoted = ParameterKind::Text.parse_variable(text).and_then(|it| it.as_text());
+            let (inferred, origin) = (Value::infer(text), variable.clone());
+            given.insert(name, GivenValue { inferred, text: unquoted, origin });
+        }
+    }
+    for (name, text) in sources.arguments.iter().filter_map(|argument| argument.split_once('=')) {
+        let (inferred, text) = (Value::infer(text), Some(text.to_owned()));
+        given.insert(name.to_owned(), GivenValue { inferred, text, origin: "-p".to_owned() });
+    }
+    given
+}
+
+fn from_file((file, text): (&str, &str)) -> Option<BTreeMap<String, GivenValue>> {
+    let source = Source::new(file, text);
+    let mut report = Report::new(&source);
+    let tree = yaml::load(text, &mut report)?;
+    // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
+    let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    let mut given = BTreeMap::new();
+    for (name, value) in tree.root().as_map()?.iter() {
+        let exact = json.get(name.value).map(Value::from_json);
+        let Some(inferred) = exact.or_else(|| to_value(value, &mut report)) else { continue };
+        let text = match value.view() {
+            View::Scalar(it) if it.is_plain && !it.is_null() => Some(it.text.to_owned()),
+            _ => None,
+        };
+        given.insert(name.value.to_owned(), GivenValue { inferred, text, origin: file.to_owned() });
+    }
+    Some(given)
+}

@@ -1,0 +1,142 @@
+//! Loads pipelines from Python programs (decision 0068).
+//!
+//! Loading runs the program with the user's rights, so only a client does it, and only for a file
+//! that the user has named or run before. `sdk/python/src/dagmar/client/load.py` is the other side.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+use std::{fs, io};
+
+use dagmar_common::context::PythonPipeline;
+use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_compiler::PipelineSource;
+use dagmar_storage::files;
+use serde_json::{Value as Json, json};
+use tempfile::TempDir;
+
+const SCRIPT: &str = "dagmar/client/load.py";
+
+/// The Python that local steps use.
+pub struct PythonRuntime {
+    pub interpreter: PathBuf,
+    /// The directory that holds the package `dagmar`.
+    pub library: PathBuf,
+}
+
+/// Provides the runtime. It may write to the directory that it is given.
+pub type InstallPython = fn(&Path) -> io::Result<PythonRuntime>;
+
+/// Turns Python programs into pipeline documents. It must outlive the upload of their parameters.
+pub struct PythonLoader {
+    install: InstallPython,
+    /// Holds the values that programs have pickled.
+    dir: OnceLock<TempDir>,
+}
+
+/// How a program declares a parameter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PythonParameter {
+    pub annotation: Option<String>,
+    pub default: Option<String>,
+}
+
+/// The parameters of a `@pipeline` function, by name.
+pub type PythonSignature = BTreeMap<String, PythonParameter>;
+
+impl PythonLoader {
+    pub fn new(install: InstallPython) -> Self {
+        PythonLoader { install, dir: OnceLock::new() }
+    }
+
+    pub fn runtime(&self) -> Result<PythonRuntime, Error> {
+        let dir = self.dir()?;
+        (self.install)(dir).map_err(|error| Error::storage("write to", dir, &error))
+    }
+
+    /// If `source` is a program, adds its document and its converted parameters. All of its other
+    /// fields must be final.
+    pub fn load(&self, source: &mut PipelineSource) -> Result<PythonSignature, Error> {
+        let (Some(pipeline), None) = (&source.python, &source.text) else {
+            return Ok(PythonSignature::new());
+        };
+        let mut reply = self.exchange(&source.file, &request(source, pipeline))?;
+        if let Some(error) = reply.get("error") {
+            return Err(program_error(error));
+        }
+        source.text = Some(text(&reply["document"]).unwrap_or_default());
+        // A plain function is a single step, which a retry does not define again.
+        source.python =
+            text(&reply["name"]).map(|name| PythonPipeline { name, ..PythonPipeline::default() });
+        if let Json::Object(converted) = reply["parameters"].take() {
+            (source.converted, source.rejects_undeclared) = (converted, true);
+        }
+        let signature = reply["signature"].as_object().into_iter().flatten().map(|(name, it)| {
+            let (annotation, default) = (text(&it["annotation"]), text(&it["default"]));
+            (name.clone(), PythonParameter { annotation, default })
+        });
+        Ok(signature.collect())
+    }
+
+    /// The messages are files, because the program may print or read anything.
+    fn exchange(&self, program: &Path, request: &Json) -> Result<Json, Error> {
+        let (PythonRuntime { interpreter, library }, parent) = (self.runtime()?, self.dir()?);
+        let dir = tempfile::tempdir_in(parent);
+        let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?.keep();
+        files::replace(&dir.join("request.json"), request.to_string().as_bytes())?;
+        let (program, python) = (program.display(), interpreter.display());
+        let mut command = Command::new(&interpreter);
+        // Our stdout is for the result of the command.
+        command.arg(library.join(SCRIPT)).arg(&dir).stdout(io::stderr());
+        let status = command.status().map_err(|error| {
+            let cause = describe_io_error(&error);
+            Error::new(
+                Code::BadPipeline,
+                format!("cannot start {python} to load {program}: {cause}"),
+            )
+            .with_help("install Python, or activate the project's virtual environment")
+        })?;
+        let reply = fs::read(dir.join("reply.json")).ok();
+        reply.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
+            Error::new(Code::BadPipeline, format!("Python ended while it was loading {program}"))
+                .with_detail(format!("{python} ended with {status}"))
+        })
+    }
+
+    fn dir(&self) -> Result<&Path, Error> {
+        if let Some(dir) = self.dir.get() {
+            return Ok(dir.path());
+        }
+        let dir = files::private_temp_dir()?;
+        Ok(self.dir.get_or_init(|| dir).path())
+    }
+}
+
+fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
+    let given = source.given_values().into_iter().map(|(name, it)| {
+        (name, json!({ "json": it.inferred.raw_json(), "text": it.text, "origin": it.origin }))
+    });
+    json!({
+        "file": source.file.to_string_lossy(),
+        "name": pipeline.name,
+        "module": pipeline.module,
+        "search_path": pipeline.search_path,
+        "parameters": given.collect::<Json>(),
+    })
+}
+
+fn program_error(error: &Json) -> Error {
+    let lines = |key: &str| error[key].as_array().into_iter().flatten().filter_map(text).collect();
+    Error {
+        code: Code::BadPipeline,
+        message: text(&error["message"]).unwrap_or_default(),
+        location: text(&error["location"]).unwrap_or_default(),
+        details: lines("details"),
+        help: lines("help"),
+    }
+}
+
+fn text(json: &Json) -> Option<String> {
+    json.as_str().map(str::to_owned)
+}
