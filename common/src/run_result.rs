@@ -20,6 +20,13 @@ pub fn parameter(name: &str) -> Value {
     Value::from_json(&json!({ EXPRESSION_KEY: "parameter", "of": [name] }))
 }
 
+/// Whether a whole value is a pickled Python object.
+pub fn is_pickle(value: &Value) -> bool {
+    let first_key = value.raw_json().strip_prefix("{\"");
+    first_key.is_some_and(|rest| rest.starts_with(VIEW_KEY))
+        || matches!(DataRef::from_value(value), Some(DataRef::Object { .. }))
+}
+
 /// The result of a run for display, with descriptions in place of stored data. None if it is
 /// longer than `max_bytes`, or if it takes Python to compute it.
 pub fn preview(
@@ -71,6 +78,7 @@ impl Evaluator<'_> {
                 self.evaluate(&value.to_json())
             }
             ("tuple", items) => Some(items.into()),
+            ("optional", [value]) => Some(value.clone()),
             ("getitem" | "getattr", [owner, Json::String(key)]) => owner.get(key).cloned(),
             ("getitem", [owner, index]) => {
                 owner.get(usize::try_from(index.as_u64()?).ok()?).cloned()

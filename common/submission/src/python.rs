@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_common::run_result;
 use dagmar_compiler::PipelineSource;
 use dagmar_storage::files;
 use serde_json::{Value as Json, json};
@@ -28,10 +29,10 @@ pub struct PythonRuntime {
 /// Provides the runtime. It may write to the directory that it is given.
 pub type InstallPython = fn(&Path) -> io::Result<PythonRuntime>;
 
-/// Turns Python programs into pipeline documents. It must outlive the upload of their parameters.
+/// Turns Python programs into pipeline documents.
 pub struct PythonLoader {
     install: InstallPython,
-    /// Holds the values that programs have pickled.
+    /// Holds the messages, and the SDK if the user has no cache directory.
     dir: OnceLock<TempDir>,
 }
 
@@ -83,12 +84,13 @@ impl PythonLoader {
     fn exchange(&self, program: &Path, request: &Json) -> Result<Json, Error> {
         let (PythonRuntime { interpreter, library }, parent) = (self.runtime()?, self.dir()?);
         let dir = tempfile::tempdir_in(parent);
-        let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?.keep();
+        let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?;
+        let dir = dir.path();
         files::replace(&dir.join("request.json"), request.to_string().as_bytes())?;
         let (program, python) = (program.display(), interpreter.display());
         let mut command = Command::new(&interpreter);
         // Our stdout is for the result of the command.
-        command.arg(library.join(SCRIPT)).arg(&dir).stdout(io::stderr());
+        command.arg(library.join(SCRIPT)).arg(dir).stdout(io::stderr());
         let status = command.status().map_err(|error| {
             let cause = describe_io_error(&error);
             Error::new(
@@ -117,8 +119,8 @@ fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
     let given = source.given_values().into_iter().map(|(name, it)| {
         (name, json!({ "json": it.inferred.raw_json(), "text": it.text, "origin": it.origin }))
     });
-    json!({
-        "file": source.file.to_string_lossy(),
+    let pickled = source.inherited.iter().filter(|(_, value)| run_result::is_pickle(value));
+    json!({ "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(), "file": source.file.to_string_lossy(),
         "name": pipeline.name,
         "module": pipeline.module,
         "search_path": pipeline.search_path,

@@ -58,14 +58,12 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
 }
 
 #[test]
-fn a_python_program_is_rejected_as_a_pipeline_file() {
+fn a_python_program_without_a_pipeline_is_rejected() {
     let project = TestProject::new();
     project.write("report.py", "print('hello')\n");
     let refused = project.dagmar(&["run", "report.py"]);
-    let expected = "error[E0002]: report.py is a Python program, but this command expects a \
-                    YAML pipeline\n  try: python report.py    if the program runs its own \
-                    pipeline\n";
     assert_eq!((refused.code, refused.out.as_str()), (Some(2), ""));
+    let expected = "hello\nerror[E0100]: report.py defines no pipeline\n";
     assert!(refused.err.starts_with(expected), "{}", refused.err);
 }
 

@@ -1,5 +1,6 @@
 //! The Python and Rust SDKs.
 
+mod programs;
 mod project_modules;
 mod python;
 mod rust;

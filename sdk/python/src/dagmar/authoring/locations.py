@@ -21,6 +21,9 @@ END_TYPE_VARIABLE = "STREAM_END_TYPE"
 #: The document key that gives the compiler the `FILE:LINE` of a definition.
 LOCATION_KEY = "x-written-at"
 
+#: Stands for the script's directory if the CLI has loaded a program from outside the project.
+loaded_from = ""
+
 _PACKAGE_PREFIX = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
@@ -90,7 +93,7 @@ def main_script() -> str:
     """The script that Python was started with; "" in a notebook or REPL."""
     file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     # An installed script, such as a test runner, is not the user's program.
-    return _relative(file) if file and not _is_installed(file) else ""
+    return _relative(file) if file and is_user_code(file) else ""
 
 
 def _relative(file: str) -> str:
@@ -121,7 +124,7 @@ def _source_dirs() -> list[str]:
     These are the script's directory and the entries of `sys.path` inside the project. If some must
     come after the installed packages, an empty entry marks the position of those packages.
     """
-    script_dir = os.path.dirname(main_script())
+    script_dir = loaded_from or os.path.dirname(main_script())
     sdk_dir = _relative(os.path.join(_PACKAGE_PREFIX, os.pardir))
     installed: list[str] = []
     before, after = [], []

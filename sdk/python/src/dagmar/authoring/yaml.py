@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from dagmar.authoring.locations import LOCATION_KEY
+from dagmar.errors import PipelineError
 
 #: Strings that need no quotes in any YAML context, unless they are keywords.
 _PLAIN = re.compile(r"(?!\.\d)[A-Za-z_./$][\w./$@%+=-]*(?:[: ][\w./$@%+=-]+)*|\d+(?:ms|[smhd])")
@@ -15,6 +16,27 @@ _KEYWORDS = ("true", "false", "null", "yes", "no", "on", "off", "nan", "inf")
 
 #: Flat lists and mappings up to this length are written on one line.
 _MAX_FLOW_WIDTH = 80
+
+#: Characters that JSON allows unescaped and YAML does not.
+_UNSAFE = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
+
+
+def dump_json(value: Any, indent: int | None = None) -> str:
+    """JSON that is also valid YAML. With `indent`, errors can be mapped back to their steps."""
+    try:
+        text = json.dumps(
+            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_to_string
+        )
+    except (TypeError, ValueError) as error:
+        raise PipelineError(str(error)) from None
+    return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def _to_string(value: Any) -> Any:
+    for method in ("isoformat", "__fspath__"):
+        if hasattr(value, method):
+            return getattr(value, method)()
+    raise TypeError(f"{value!r} is not valid in a pipeline; use a string, number, list or dict")
 
 
 def dump(document: Mapping[str, Any]) -> str:
