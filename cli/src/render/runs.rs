@@ -359,7 +359,9 @@ impl Origin<'_> {
             }
             let width =
                 if DataRef::from_value(value).is_some() { DATA_WIDTH_MAX } else { VALUE_WIDTH_MAX };
-            let text = escaped(&display::describe_references(value).unquoted());
+            let preview = run_result::preview(value, &[], RESULT_BYTES_MAX);
+            let text =
+                escaped(&preview.unwrap_or_else(|| display::describe_references(value)).unquoted());
             format!("{}={}", escaped(name), truncate(&text, width))
         };
         let visible = self.parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));

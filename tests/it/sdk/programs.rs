@@ -136,7 +136,7 @@ fn one_step_runs_with_recorded_or_given_inputs() {
     assert_prints(&project.dagmar(&RUN), 0, RESULT);
     assert_prints(&step(&["--from", "r"]), 0, "scaling 4.0 on Thursday 1.10");
     let function = ["run", "flow.py:prepare", "-p", "day=2026-12-24", "-p", "version=1"];
-    assert_prints(&project.dagmar(&function), 0, "imported");
+    assert_prints(&project.dagmar(&function), 0, "prepare | imported");
 }
 
 #[test]
