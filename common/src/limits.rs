@@ -159,6 +159,21 @@ pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
+/// The metrics of one attempt. Beyond it, only the last value of each metric is kept.
+pub const METRICS_BYTES_MAX: u64 = 128 << 20;
+
+/// One line of `$DAGMAR_METRICS`; a longer one is ignored with a warning.
+pub const METRIC_LINE_BYTES_MAX: usize = 1 << 20;
+
+/// Names of metrics in one attempt; a line that adds more is ignored with a warning.
+pub const METRIC_NAMES_MAX: usize = 10_000;
+
+/// A line with a longer name of a metric is ignored with a warning.
+pub const METRIC_NAME_BYTES_MAX: usize = 255;
+
+/// The last values of metrics in an outcome; the others are read from the attempt's log.
+pub const METRIC_SUMMARY_BYTES_MAX: usize = 8 << 10;
+
 /// A worker that is disconnected for this long (log time) can lose its leases: the default of
 /// `--lost-after`.
 pub const LOST_AFTER: Span = Span::from_secs(300);

@@ -12,7 +12,10 @@ pub enum OutputKind {
     Parameter,
     /// An artifact, named by its path. The value is a [`crate::artifact::Artifact`].
     File,
+    /// The last value of a metric.
     Metric,
+    /// The rest of a [`crate::step_metrics::MetricSummary`]. It has no name.
+    MetricSeries,
     /// The code that ran, such as an image digest. The name is one of [`crate::code_identity`].
     CodeIdentity,
     /// A path that a running step asks to store. Its worker replaces this by a
@@ -36,10 +39,11 @@ pub struct OutputId<'a> {
 }
 
 impl OutputKind {
-    pub const ALL: [OutputKind; 9] = [
+    pub const ALL: [OutputKind; 10] = [
         OutputKind::Parameter,
         OutputKind::File,
         OutputKind::Metric,
+        OutputKind::MetricSeries,
         OutputKind::CodeIdentity,
         OutputKind::FileRequest,
         OutputKind::UnstoredFiles,
@@ -56,6 +60,7 @@ impl OutputKind {
             OutputKind::Parameter => "parameter ",
             OutputKind::File => "file ",
             OutputKind::Metric => "metric ",
+            OutputKind::MetricSeries => "series lengths",
             OutputKind::CodeIdentity => "code ",
             OutputKind::FileRequest => "put ",
             OutputKind::UnstoredFiles => "left behind",
@@ -104,6 +109,8 @@ impl OutputKind {
         matches!(
             self,
             OutputKind::File
+                | OutputKind::Metric
+                | OutputKind::MetricSeries
                 | OutputKind::CodeIdentity
                 | OutputKind::UnstoredFiles
                 | OutputKind::Trace

@@ -1,9 +1,24 @@
-//! Metrics that steps track. They are kept in the run log, and not visible to later steps.
+//! The metrics of attempts (decision 0072).
+//!
+//! Every value is in the attempt's log, in the stream [`LogStream::Metrics`]. The outcome has only
+//! a [`MetricSummary`].
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 
+use serde_json::{Map, Value as Json, json};
+
+use crate::error::Error;
+use crate::large_value;
 use crate::lease::{OutputSource, OutputValue};
+use crate::limits::{METRIC_NAME_BYTES_MAX, METRIC_SUMMARY_BYTES_MAX};
 use crate::output::OutputKind;
+use crate::record::watch::{LogStream, LogText};
+use crate::record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus};
+use crate::time::WallTime;
 use crate::value::Value;
 
 /// Prefixes of environment variables that are metrics.
@@ -12,17 +27,76 @@ const PREFIXES: [&str; 3] = ["MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_"
 /// Separates the name of the metric from the step number in such a variable.
 const STEP_SEPARATOR: &str = "_STEP_";
 
-/// The values of a metric: with their positions if it is a series, else one.
-pub fn points(value: &Value) -> Vec<(Option<i64>, serde_json::Value)> {
-    match value.to_json() {
-        serde_json::Value::Object(series)
-            if !series.is_empty()
-                && series.keys().all(|position| position.parse::<i64>().is_ok()) =>
-        {
-            series.into_iter().map(|(position, value)| (position.parse().ok(), value)).collect()
+/// The times that RFC 3339 can express, from 1970 on.
+const TIMES: Range<i64> = 0..253_402_300_800_000_000;
+
+/// A larger value is left out of a summary, so that it does not displace the others.
+const SUMMARY_VALUE_BYTES_MAX: usize = METRIC_SUMMARY_BYTES_MAX / 8;
+/// What a metric adds to a summary besides its name and value.
+const SUMMARY_ENTRY_BYTES: usize = 32;
+
+/// The values that were recorded together. Its text is one line with tabs between the fields: `log`
+/// or `track`, the time in microseconds, the step or nothing, and the name and JSON of each value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetricRecord<'a> {
+    /// Whether it came through an interface of Magnus and runnable, whose run logs hold series.
+    pub is_tracked: bool,
+    pub time: WallTime,
+    pub step: Option<i64>,
+    pub values: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+}
+
+impl<'a> MetricRecord<'a> {
+    /// Parses and validates a line without its end.
+    pub fn parse(line: &'a str) -> Option<Self> {
+        let mut fields = line.split('\t');
+        let is_tracked = match fields.next()? {
+            "log" => false,
+            "track" => true,
+            _ => return None,
+        };
+        let time = WallTime(fields.next()?.parse().ok().filter(|time| TIMES.contains(time))?);
+        let step = match fields.next()? {
+            "" => None,
+            step => Some(step.parse().ok()?),
+        };
+        let mut values = Vec::new();
+        while let Some(name) = fields.next() {
+            let is_valid = |json: &&str| serde_json::from_str::<Json>(json).is_ok();
+            let json = fields.next().filter(|json| is_name(name) && is_valid(json))?;
+            values.push((name.into(), json.into()));
         }
-        value => vec![(None, value)],
+        Some(MetricRecord { is_tracked, time, step, values })
     }
+
+    /// A record of a `*_TRACK_*` variable, or of a return value with `kind: metric`.
+    pub fn tracked(name: String, step: Option<i64>, value: &Value, time: WallTime) -> Self {
+        let values = vec![(name.into(), value.raw_json().to_owned().into())];
+        MetricRecord { is_tracked: true, time, step, values }
+    }
+
+    /// Parses `MAGNUS_TRACK_loss` or `MAGNUS_TRACK_loss_STEP_3`. None for any other variable.
+    pub fn from_variable(variable: &str, text: &str, time: WallTime) -> Option<Self> {
+        let whole = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
+        let split = whole.rsplit_once(STEP_SEPARATOR);
+        let split = split.and_then(|(name, step)| Some((name, step.parse::<u32>().ok()?)));
+        let (name, step) = split.map_or((whole, None), |(name, step)| (name, Some(step.into())));
+        is_name(name).then(|| Self::tracked(name.to_lowercase(), step, &Value::infer(text), time))
+    }
+}
+
+impl fmt::Display for MetricRecord<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\t{}\t", if self.is_tracked { "track" } else { "log" }, self.time.0)?;
+        if let Some(step) = self.step {
+            write!(f, "{step}")?;
+        }
+        self.values.iter().try_for_each(|(name, json)| write!(f, "\t{name}\t{json}"))
+    }
+}
+
+pub fn is_name(name: &str) -> bool {
+    (1..=METRIC_NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
 /// True for a variable that a task sets to track a metric.
@@ -30,77 +104,357 @@ pub fn is_variable(variable: &str) -> bool {
     PREFIXES.iter().any(|prefix| variable.starts_with(prefix))
 }
 
-/// A metric as an output.
-pub fn output(name: &str, value: Value) -> OutputValue {
-    let key = OutputKind::Metric.key(name);
-    OutputValue { key, value, source: OutputSource::Variable }
+/// The number that the JSON of a metric stands for. Those that are not finite are strings.
+pub fn number(json: &str) -> Option<f64> {
+    match json {
+        "\"NaN\"" => Some(f64::NAN),
+        "\"Infinity\"" => Some(f64::INFINITY),
+        "\"-Infinity\"" => Some(f64::NEG_INFINITY),
+        json => json.parse().ok(),
+    }
 }
 
-/// Metrics from environment variables: `MAGNUS_TRACK_loss`, or `MAGNUS_TRACK_loss_STEP_3`.
-#[derive(Debug, Default)]
-pub struct TrackedMetrics(BTreeMap<String, BTreeMap<u32, Value>>);
+/// The inverse of [`number`].
+pub fn number_to_json(number: f64) -> Json {
+    match number {
+        f64::INFINITY => json!("Infinity"),
+        f64::NEG_INFINITY => json!("-Infinity"),
+        _ if number.is_nan() => json!("NaN"),
+        _ => json!(number),
+    }
+}
 
-impl TrackedMetrics {
-    /// Adds a variable; false if it is not a metric.
-    pub fn add(&mut self, variable: &str, text: &str) -> bool {
-        let mut names = PREFIXES.iter().filter_map(|prefix| variable.strip_prefix(prefix));
-        let Some(name) = names.next().filter(|name| !name.is_empty()) else { return false };
-        let (name, step) = match name.rsplit_once(STEP_SEPARATOR) {
-            Some((name, step)) if step.parse::<u32>().is_ok() => (name, step.parse().unwrap_or(0)),
-            _ => (name, 0),
-        };
-        let steps = self.0.entry(name.to_lowercase()).or_default();
-        steps.insert(step, Value::infer(text));
-        true
+/// The last value of each metric of an attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MetricSummary {
+    pub metrics: BTreeMap<String, LastValue>,
+    /// Whether metrics are missing, because they did not fit into the outcome.
+    pub is_partial: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LastValue {
+    pub json: String,
+    /// The length of the series.
+    pub count: u64,
+    /// Whether the JSON run log shows the series as an object from step to value.
+    pub is_tracked: bool,
+}
+
+impl MetricSummary {
+    pub fn add(&mut self, record: &MetricRecord<'_>) {
+        for (name, json) in &record.values {
+            let last = entry(&mut self.metrics, name);
+            json.as_ref().clone_into(&mut last.json);
+            last.count += 1;
+            last.is_tracked |= record.is_tracked && record.step.is_some_and(|step| step != 0);
+        }
     }
 
-    /// The metrics as outputs. One with several steps is an object from step to value.
-    pub fn outputs(self) -> impl Iterator<Item = OutputValue> {
-        self.0.into_iter().map(|(name, steps)| match steps.get(&0) {
-            Some(value) if steps.len() == 1 => output(&name, value.clone()),
-            _ => {
-                let steps =
-                    steps.iter().map(|(step, value)| format!("\"{step}\": {}", value.raw_json()));
-                let steps = steps.collect::<Vec<_>>().join(", ");
-                output(&name, Value::from_raw_json(format!("{{{steps}}}")))
+    pub fn is_empty(&self) -> bool {
+        self.metrics.is_empty() && !self.is_partial
+    }
+
+    /// The outputs for an outcome, of about [`METRIC_SUMMARY_BYTES_MAX`] at most.
+    pub fn to_outputs(&self) -> Vec<OutputValue> {
+        let output = |key, value| OutputValue { key, value, source: OutputSource::Variable };
+        let (mut outputs, mut counts, mut tracked) = (Vec::new(), Map::new(), Vec::new());
+        let (mut budget, mut is_partial) = (METRIC_SUMMARY_BYTES_MAX, self.is_partial);
+        for (name, last) in &self.metrics {
+            let is_small = |value: &Value| value.raw_json().len() <= SUMMARY_VALUE_BYTES_MAX;
+            let fitted = Value::parse(&last.json).ok().filter(is_small).and_then(|value| {
+                let mentions = 1 + usize::from(last.count > 1) + usize::from(last.is_tracked);
+                let bytes = SUMMARY_ENTRY_BYTES + mentions * name.len() + value.raw_json().len();
+                Some((budget.checked_sub(bytes)?, value))
+            });
+            let Some((rest, value)) = fitted else {
+                is_partial = true;
+                continue;
+            };
+            budget = rest;
+            outputs.push(output(OutputKind::Metric.key(name), value));
+            if last.count > 1 {
+                counts.insert(name.clone(), last.count.into());
             }
-        })
+            if last.is_tracked {
+                tracked.push(name);
+            }
+        }
+        if is_partial || !counts.is_empty() || !tracked.is_empty() {
+            let series = json!({ "counts": counts, "tracked": tracked, "is_partial": is_partial });
+            outputs.push(output(OutputKind::MetricSeries.key(""), Value::from_json(&series)));
+        }
+        outputs
     }
+
+    pub fn from_outputs(outputs: &[(Arc<str>, Value)]) -> Self {
+        let series = outputs.iter().find(|(key, _)| OutputKind::MetricSeries.matches(key));
+        let series = series.map(|(_, value)| value.to_json());
+        let is_partial = series.as_ref().is_some_and(|series| series["is_partial"] != false);
+        let (series, mut summary) =
+            (series.unwrap_or_default(), MetricSummary { is_partial, ..MetricSummary::default() });
+        for (key, value) in outputs {
+            let Some(name) = OutputKind::Metric.name_in(key) else { continue };
+            // A worker moves values to the catalog if a step has very many outputs.
+            if large_value::as_reference(value).is_some() {
+                summary.is_partial = true;
+                continue;
+            }
+            let mut tracked = series["tracked"].as_array().into_iter().flatten();
+            let last = LastValue {
+                json: value.raw_json().to_owned(),
+                count: series["counts"][name].as_u64().unwrap_or(1),
+                is_tracked: tracked.any(|tracked| tracked == name),
+            };
+            summary.metrics.insert(name.to_owned(), last);
+        }
+        summary
+    }
+}
+
+/// Like [`BTreeMap::entry`], but copies the name only if it is new.
+pub fn entry<'m, T: Default>(map: &'m mut BTreeMap<String, T>, name: &str) -> &'m mut T {
+    if !map.contains_key(name) {
+        map.insert(name.to_owned(), T::default());
+    }
+    map.get_mut(name).expect("the name was just inserted")
+}
+
+/// One value of a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MetricValue<'a> {
+    pub name: &'a str,
+    pub json: &'a str,
+    pub step: Option<i64>,
+    pub time: WallTime,
+    /// The number of earlier values with this name.
+    pub index: u64,
+}
+
+impl MetricValue<'_> {
+    /// The step, or else the index.
+    pub fn position(&self) -> i64 {
+        self.step.unwrap_or(self.index as i64)
+    }
+}
+
+/// Passes all texts in the log of an attempt to a visitor.
+pub type ReadAttemptLog<'a> =
+    dyn Fn(&AttemptRecord, &mut dyn FnMut(LogText<&[u8]>)) -> Result<(), Error> + 'a;
+
+/// Where the metrics of one attempt are.
+#[derive(Clone, Debug)]
+pub struct MetricSource<'a> {
+    /// None for a result that was taken from another run.
+    pub attempt: Option<&'a AttemptRecord>,
+    /// None if only the log has the metrics. The run log keeps the outputs of the attempt that
+    /// decided the step, and of no other.
+    pub summary: Option<MetricSummary>,
+}
+
+impl<'a> MetricSource<'a> {
+    /// The attempts of a step, oldest first.
+    pub fn all_of(node: &'a NodeRecord) -> Vec<Self> {
+        let source = |attempt| MetricSource { attempt: Some(attempt), summary: None };
+        let mut sources: Vec<Self> = node.attempts.iter().map(source).collect();
+        let summary = MetricSummary::from_outputs(&node.outputs);
+        let summary = match (node.status, node.attempts.last().map(|last| last.status)) {
+            (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => summary,
+            (NodeStatus::Succeeded, _) => {
+                sources.push(MetricSource { attempt: None, summary: None });
+                summary
+            }
+            // Some failures discard all outputs.
+            (NodeStatus::Failed, Some(AttemptStatus::Failed)) if !summary.is_empty() => summary,
+            _ => return sources,
+        };
+        if let Some(last) = sources.last_mut() {
+            last.summary = Some(summary);
+        }
+        sources
+    }
+
+    /// Visits all values in the order in which they were recorded. Where the log lacks a metric, or
+    /// cannot be read, the value in the summary is visited instead.
+    pub fn for_each_value(
+        &self,
+        read_log: &ReadAttemptLog<'_>,
+        visit: &mut dyn FnMut(MetricValue<'_>),
+    ) -> Result<(), Error> {
+        if self.summary.as_ref().is_some_and(MetricSummary::is_empty) {
+            return Ok(());
+        }
+        let (mut counts, mut pending) = (BTreeMap::<String, u64>::new(), Vec::new());
+        let mut visit_text = |text: LogText<&[u8]>| {
+            if text.stream != LogStream::Metrics {
+                return;
+            }
+            pending.extend_from_slice(text.bytes);
+            let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else { return };
+            let complete = pending.len() - text.bytes.len() + end + 1;
+            let lines = String::from_utf8_lossy(&pending[..complete]);
+            for MetricRecord { time, step, values, .. } in
+                lines.lines().filter_map(MetricRecord::parse)
+            {
+                for (name, json) in &values {
+                    let count = entry(&mut counts, name);
+                    visit(MetricValue { name, json, step, time, index: *count });
+                    *count += 1;
+                }
+            }
+            pending.drain(..complete);
+        };
+        let read = self.attempt.map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
+        let time = self.attempt.map_or(WallTime(0), |it| it.started_at.plus(it.duration));
+        for (name, last) in self.summary.iter().flat_map(|summary| &summary.metrics) {
+            if !counts.contains_key(name) {
+                let index = last.count.saturating_sub(1);
+                visit(MetricValue { name, json: &last.json, step: None, time, index });
+            }
+        }
+        read
+    }
+}
+
+/// Completes the metrics among a step's outputs for `user_defined_metrics` in the JSON run log: adds
+/// those that did not fit into the outcome, and turns a tracked series into an object from step to
+/// value. `read` visits the values of the last attempt, and is called only if they are needed.
+pub fn expand_outputs(
+    outputs: &mut Vec<(Arc<str>, Value)>,
+    read: impl FnOnce(&mut dyn FnMut(MetricValue<'_>)),
+) {
+    if !outputs.iter().any(|(key, _)| OutputKind::MetricSeries.matches(key)) {
+        return;
+    }
+    let summary = MetricSummary::from_outputs(outputs);
+    if !summary.is_partial && !summary.metrics.values().any(|last| last.is_tracked) {
+        return;
+    }
+    let mut missing = BTreeMap::<String, String>::new();
+    let mut series = BTreeMap::<String, BTreeMap<i64, String>>::new();
+    read(&mut |value| match summary.metrics.get(value.name) {
+        None => value.json.clone_into(entry(&mut missing, value.name)),
+        Some(last) if last.is_tracked => {
+            entry(&mut series, value.name).insert(value.step.unwrap_or(0), value.json.to_owned());
+        }
+        Some(_) => {}
+    });
+    // Only step 0 is left of a series whose log is gone.
+    let series = series.into_iter().filter(|(_, steps)| steps.keys().any(|step| *step != 0));
+    let objects = series.map(|(name, steps)| {
+        let fields = steps.iter().map(|(step, json)| format!("\"{step}\": {json}"));
+        (name, format!("{{{}}}", fields.collect::<Vec<_>>().join(", ")))
+    });
+    let mut expanded: BTreeMap<Arc<str>, Value> = outputs.drain(..).collect();
+    for (name, json) in missing.into_iter().chain(objects) {
+        expanded.extend(Value::parse(&json).map(|value| (OutputKind::Metric.key(&name), value)));
+    }
+    outputs.extend(expanded);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parameter;
+    use crate::ids::LogIndex;
+    use crate::time::Span;
+
+    fn outputs_of(lines: &[impl AsRef<str>]) -> Vec<(Arc<str>, Value)> {
+        let mut summary = MetricSummary::default();
+        lines.iter().for_each(|line| summary.add(&MetricRecord::parse(line.as_ref()).unwrap()));
+        summary.to_outputs().into_iter().map(|output| (output.key, output.value)).collect()
+    }
+
+    fn attempt() -> AttemptRecord {
+        AttemptRecord {
+            number: 1,
+            status: AttemptStatus::Succeeded,
+            reason: None,
+            started_at: WallTime(10),
+            duration: Span(5),
+            worker: "w".into(),
+            log: None,
+            last_lines: "".into(),
+            parameters: Vec::new(),
+            grant_index: LogIndex(1),
+            record_index: LogIndex(2),
+        }
+    }
+
+    /// Visits the values in a log that arrives in pieces of three bytes, between other output.
+    fn read(log: &str, outputs: &[(Arc<str>, Value)], visit: &mut dyn FnMut(MetricValue<'_>)) {
+        let (attempt, summary) = (attempt(), Some(MetricSummary::from_outputs(outputs)));
+        let read_log = |_: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+            for bytes in log.as_bytes().chunks(3) {
+                let text =
+                    LogText { stream: LogStream::Metrics, at: None, omitted_bytes: 0, bytes };
+                visit(text);
+                visit(LogText { stream: LogStream::Stdout, bytes: b"noise\n", ..text });
+            }
+            Ok(())
+        };
+        MetricSource { attempt: Some(&attempt), summary }.for_each_value(&read_log, visit).unwrap();
+    }
 
     #[test]
-    fn variables_with_step_numbers_form_one_series() {
-        let mut tracked = TrackedMetrics::default();
-        for (variable, text) in [
-            ("MAGNUS_TRACK_spam", "hello"),
-            ("MAGNUS_TRACK_spam_STEP_10", "hey"),
-            ("DAGMAR_TRACK_Answer", "42.0"),
-            ("DAGMAR_TRACK_a_STEP_b", "1"),
-            ("RUNNABLE_TRACK_late_STEP_2", "[1,2]"),
-        ] {
-            assert!(is_variable(variable) && tracked.add(variable, text), "{variable}");
+    fn records_are_validated() {
+        for line in ["log\t5\t\tval/Loss\t1e-05\tnote\t\"NaN\"", "track\t5\t-3\ta b\t[1, 2]"] {
+            assert_eq!(MetricRecord::parse(line).unwrap().to_string(), line);
         }
-        assert!(!tracked.add("MAGNUS_PRM_x", "1") && !tracked.add("MAGNUS_TRACK_", "1"));
-        let outputs: Vec<_> = tracked.outputs().collect();
-        assert!(outputs.iter().all(|output| !parameter::is_name(&output.key)));
-        let found: Vec<_> = outputs
-            .iter()
-            .map(|output| {
-                (OutputKind::Metric.name_in(&output.key).unwrap(), output.value.raw_json())
-            })
-            .collect();
-        let expected = [
-            ("a_step_b", "1"),
-            ("answer", "42.0"),
-            ("late", "{\"2\": [1, 2]}"),
-            ("spam", "{\"0\": \"hello\", \"10\": \"hey\"}"),
-        ];
-        assert_eq!(found, expected);
-        assert_eq!(OutputKind::Metric.name_in("spam"), None);
+        let invalid = ["other\t5\t\ta\t1", "log\t-5\t\ta\t1", "log\t5\tx\ta\t1", "log\t5\t\ta"];
+        for line in invalid.into_iter().chain(["log\t5\t\t\t1", "log\t5\t\ta\tnan", ""]) {
+            assert_eq!(MetricRecord::parse(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn variables_name_a_metric_and_its_step() {
+        let parse = |variable| {
+            MetricRecord::from_variable(variable, "hey", WallTime(1)).map(|it| it.to_string())
+        };
+        assert_eq!(parse("MAGNUS_TRACK_Spam_STEP_10").unwrap(), "track\t1\t10\tspam\t\"hey\"");
+        assert_eq!(parse("DAGMAR_TRACK_a_STEP_b").unwrap(), "track\t1\t\ta_step_b\t\"hey\"");
+        assert_eq!((parse("MAGNUS_PRM_x"), parse("MAGNUS_TRACK_")), (None, None));
+    }
+
+    #[test]
+    fn a_summary_is_bounded_and_says_when_it_is_incomplete() {
+        let outputs = outputs_of(&["log\t1\t\ta\t1\tb\t2", "log\t2\t\ta\t3"]);
+        let summary = MetricSummary::from_outputs(&outputs);
+        let last = LastValue { json: "3".into(), count: 2, is_tracked: false };
+        assert_eq!((&summary.metrics["a"], summary.is_partial), (&last, false));
+
+        let many: Vec<String> = (0..5_000).map(|name| format!("log\t1\t\tm{name}\t1")).collect();
+        let outputs = outputs_of(&many);
+        let bytes = outputs.iter().map(|(key, value)| key.len() + value.raw_json().len());
+        assert!(bytes.sum::<usize>() <= METRIC_SUMMARY_BYTES_MAX);
+        assert!(MetricSummary::from_outputs(&outputs).is_partial);
+    }
+
+    #[test]
+    fn values_come_from_the_log_and_else_from_the_summary() {
+        let outputs = outputs_of(&["log\t1\t7\té\t1", "log\t2\t\té\t2\tgone\t3"]);
+        let mut found = Vec::new();
+        read("log\t1\t7\té\t1\nlog\t2\t\té\t2\nlog\t3\t\ttorn\t1", &outputs, &mut |it| {
+            found.push(format!("{}={} at {}, {}", it.name, it.json, it.position(), it.time.0));
+        });
+        assert_eq!(found, ["é=1 at 7, 1", "é=2 at 1, 2", "gone=3 at 0, 15"]);
+    }
+
+    #[test]
+    fn the_run_log_has_tracked_series_and_large_values() {
+        let large = format!("\"{}\"", "x".repeat(METRIC_SUMMARY_BYTES_MAX));
+        let log = format!(
+            "track\t1\t\tspam\t1\ntrack\t1\t10\tspam\t2\nlog\t1\t1\tloss\t3\n\
+             log\t1\t2\tloss\t4\ntrack\t1\t\tlarge\t{large}\n"
+        );
+        let recorded = outputs_of(&log.lines().collect::<Vec<_>>());
+        let expand = |log: &str| {
+            let mut outputs = recorded.clone();
+            expand_outputs(&mut outputs, |visit| read(log, &recorded, visit));
+            let metrics = outputs.iter().filter(|(key, _)| OutputKind::Metric.matches(key));
+            metrics.map(|(_, value)| value.raw_json().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(expand(&log), [&large, "4", "{\"0\": 1, \"10\": 2}"]);
+        assert_eq!(expand(""), ["4", "2"]);
     }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, WorkerId};
 use dagmar_common::lease::LogRange;
-use dagmar_common::record::watch::LogText;
+use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::logs::{LiveOutput, LogReader};
@@ -252,6 +252,14 @@ impl LogReader for WorkerLogs {
         read.map_err(|error| read_error(&directory, &error))
     }
 
+    fn read_running(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        self.read_if_available(location, visit).map(drop)
+    }
+
     /// A running attempt without output still counts as present: its output may arrive any moment.
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         let mut live = LiveOutput { records: Vec::new(), next: from };
@@ -266,6 +274,9 @@ impl LogReader for WorkerLogs {
             let location =
                 LogRange { fence, segment, offset: range.start, length, dropped_bytes: 0 };
             let read = log_segments::read(&directory, fence, &location, &mut |text| {
+                if text.stream == LogStream::Metrics {
+                    return;
+                }
                 let skipped =
                     usize::try_from(live.next.saturating_sub(position)).unwrap_or(usize::MAX);
                 position += text.bytes.len() as u64;

@@ -46,7 +46,7 @@ pub fn ended_run(
         let staging = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = LogStore::open(&staging);
         let segments = segments.map_err(|error| Error::storage("create", &staging, &error))?;
-        let query = LogQuery::default();
+        let query = LogQuery { include_metrics: true, ..LogQuery::default() };
         let output = OutputCopier {
             fragments: source.logs(run, query)?.into_iter().peekable(),
             segments,

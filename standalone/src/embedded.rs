@@ -445,6 +445,18 @@ impl LogReader for WorkerLogs {
         crate::logs::read(&self.segments.directory(), location, visit)
     }
 
+    fn read_running(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        let Some(location) = self.segments.locate_metrics(location.fence) else { return Ok(()) };
+        self.read(&location, &mut |text| {
+            visit(text);
+            true
+        })
+    }
+
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         let live = self.segments.read_live(fence, from, crate::logs::READ_CHUNK_BYTES);
         let live =

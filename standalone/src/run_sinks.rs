@@ -10,6 +10,7 @@ use dagmar_integrations::sinks::{BlobLocator, EndedRun, notifier};
 use dagmar_runs::archive::Archive;
 use dagmar_storage::BlobStore;
 
+use crate::interrupted::StoredLogs;
 use crate::{Project, store_copies};
 
 /// The subdirectory of the state directory that lists runs not yet delivered to their run log
@@ -52,7 +53,8 @@ fn with_run(
     let locate_blob: &BlobLocator = &move |blob| {
         store.get_or_init(|| BlobStore::open(&catalog)).as_ref().map_err(Error::clone)?.locate(blob)
     };
-    work(&archive, &archive.for_sinks(locate_blob)?)
+    let logs = StoredLogs(archive.logs());
+    work(&archive, &archive.for_sinks(locate_blob, &logs)?)
 }
 
 fn send(kind: SinkKind, run: &EndedRun<'_>) -> Result<(), Error> {

@@ -70,8 +70,8 @@ fn mlflow_gets_the_metrics_of_local_and_cluster_runs() {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     };
     let metrics = json!({
-        "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "score": [[0, 0.5], [1, 0.25]],
-        "recall_10": [[0, 0.5]]
+        "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "recall_10": [[0, 0.5]],
+        "each.0.fit/score": [[0, 0.5]], "each.1.fit/score": [[0, 0.25]]
     });
     let expected = json!([["r", "FINISHED", {"model_0": "small"}, metrics]]);
     let run = ["run", "--run-id", "r", "-c", "tracked.yaml", "--tag"];

@@ -10,6 +10,7 @@ import {
 } from "ui/format";
 import { Graph } from "ui/embedded_diagram";
 import { Logs } from "ui/logs";
+import { MetricCharts } from "ui/metrics";
 import { formatRunDuration } from "ui/runs";
 import { Timeline, useNow, useTimeline } from "ui/timeline";
 
@@ -207,6 +208,7 @@ function StepDetails({ runId, path, run, setError, refresh }) {
     ${row?.cachedCount > 0 && !row.frameCount && html`<p class="muted">
       Cached: the step did not run. Its logs and outputs are from an earlier run.</p>`}
     <${Logs} ...${{ runId, path, attempt, run }} />
+    <${MetricCharts} ...${{ run, path, attempt }} />
     <${Values} title="Input parameters" filesTitle="Upstream artifacts"
       values=${parameters} />
     <${Values} title="Outputs" values=${row?.outputs} />

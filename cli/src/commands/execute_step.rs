@@ -148,5 +148,6 @@ fn print_output(fragment: &LogFragment) {
     let _ = match fragment.stream {
         LogStream::Stdout => std::io::stdout().write_all(&fragment.bytes),
         LogStream::Stderr => std::io::stderr().write_all(&fragment.bytes),
+        LogStream::Metrics => Ok(()),
     };
 }

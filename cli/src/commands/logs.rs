@@ -38,7 +38,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         attempt: target.attempt,
         follow: arguments.follow,
         stop_at_step_end: true,
-        offset: 0,
+        ..LogQuery::default()
     };
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow

@@ -1,34 +1,55 @@
-//! `dagmar metrics`: the metrics of several runs side by side, as a table or as a chart.
+//! `dagmar metrics`: a row for each step or item of one or more runs, as a table, JSON or a chart.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::value::Value;
-use dagmar_diagram::{MetricPanel, metrics_svg};
-use serde_json::{Value as Json, json};
+use dagmar_api::collect_metrics;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::step_metrics;
+use dagmar_common::step_path::format_step_path;
+use dagmar_diagram::metrics_svg;
+use dagmar_proto::v1;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::RunFilter;
-use crate::render::text::{escaped, padded, truncate, width};
-use crate::session::{Session, print_json, print_lines};
+use crate::render::metric_rows::{self, Layout, MetricRow};
+use crate::render::text::escaped;
+use crate::session::{RunTarget, Session, print_lines, stdout};
 
 /// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
-/// Longer values are truncated; `-o json` has them whole.
-const VALUE_WIDTH_MAX: usize = 24;
-
-/// The values of one metric in the order of their positions.
-type Series = Vec<(i64, Json)>;
+/// A longer table has no curves, which take a read of each attempt's log.
+const CURVES_MAX: usize = 200;
+/// The points to request for each curve of a table, and of a chart.
+const TABLE_POINTS: u32 = 100;
+const CHART_POINTS: u32 = 500;
+/// The process of a local run may exit in the middle of its response.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Args)]
 pub struct MetricsArguments {
-    /// Runs to compare: IDs, unique prefixes or @latest [default: the most recent runs]
+    /// RUN, RUN/STEP or RUN/STEP:ATTEMPT. Several are compared [default: the most recent runs]
     #[arg(add = crate::completion::runs())]
     pub runs: Vec<String>,
+    /// Sort by a metric or an argument, lowest first
+    #[arg(long, value_name = "NAME")]
+    pub sort: Option<String>,
+    /// With --sort, put the highest first
+    #[arg(long, requires = "sort")]
+    pub desc: bool,
+    /// Include earlier attempts, not only the latest of each step
+    #[arg(long)]
+    pub all_attempts: bool,
+    /// With -o json, include every value of each metric
+    #[arg(long)]
+    pub series: bool,
+    /// Downsample each series to at most N points, keeping its extremes and both ends
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(5..))]
+    pub max_points: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = MetricsFormat::Table)]
     pub output: MetricsFormat,
@@ -42,133 +63,154 @@ pub enum MetricsFormat {
     Table,
     /// Machine-readable JSON
     Json,
-    /// SVG chart with one line per run
+    /// SVG chart with one curve for each row
     Svg,
 }
 
-/// One run with its metrics, keyed by step path and metric name.
-struct RunMetrics {
-    run_id: String,
-    parameters: BTreeMap<String, Value>,
-    metrics: BTreeMap<(String, String), Series>,
-}
-
 pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult {
-    let runs = select(session, arguments)?.into_iter();
-    let runs = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
-    if runs.iter().all(|run| run.metrics.is_empty()) {
-        return Err(Error::new(Code::NotFound, "the selected runs have no metrics")
-            .with_help("export DAGMAR_TRACK_loss=0.25    in a step's command")
-            .with_help("dagmar help metrics")
-            .into());
+    let format = arguments.output;
+    if arguments.series && format != MetricsFormat::Json {
+        let error = Error::new(Code::Usage, "--series requires -o json");
+        return Err(error.with_help("-o svg    draws the series as a chart").into());
     }
-    match arguments.output {
-        MetricsFormat::Table => print_lines(table(&runs).iter().map(|line| line.trim_end()))?,
-        MetricsFormat::Json => print_json(&runs.iter().map(to_json).collect())?,
+    let targets = select(session, arguments)?;
+    let layout = Layout {
+        has_runs: arguments.runs.len() != 1,
+        has_attempts: arguments.all_attempts || targets.iter().any(|it| it.attempt.is_some()),
+    };
+    let load = |max_points| load_rows(session, &targets, arguments.all_attempts, max_points);
+    let mut rows = load(match format {
+        MetricsFormat::Table => None,
+        MetricsFormat::Json => arguments.series.then_some(arguments.max_points.unwrap_or(0)),
+        MetricsFormat::Svg => Some(arguments.max_points.unwrap_or(CHART_POINTS)),
+    })?;
+    let has_series = |row: &MetricRow| row.metrics.values().any(|metric| metric.count > 1);
+    if format == MetricsFormat::Table && rows.len() <= CURVES_MAX && rows.iter().any(has_series) {
+        rows = load(Some(TABLE_POINTS))?;
+    }
+    for row in rows.iter().filter(|row| !row.error.is_empty()) {
+        let step = format!("{}/{}:{}", row.run, row.step, row.attempt);
+        session.notices().warn(format!("the metrics of {step} are incomplete: {}", row.error));
+    }
+    if format != MetricsFormat::Json {
+        if rows.iter().all(|row| row.metrics.is_empty()) {
+            return Err(no_metrics_error(&arguments.runs).into());
+        }
+        if layout.has_runs && !layout.has_attempts {
+            rows = metric_rows::merge_steps(rows);
+        }
+    }
+    if let Some(name) = &arguments.sort {
+        sort(&mut rows, name, arguments.desc)?;
+    }
+    match format {
+        MetricsFormat::Table => print_lines(metric_rows::table(&rows, layout, &session.out))?,
+        MetricsFormat::Json => metric_rows::write_json(stdout(), &rows, layout, arguments.series)?,
         MetricsFormat::Svg => {
-            std::io::stdout().write_all(metrics_svg(&panels(&runs)).as_bytes())?
+            let svg = metrics_svg(&metric_rows::panels(&rows, layout));
+            std::io::stdout().write_all(svg.as_bytes())?
         }
     }
     Ok(Exit::Success)
 }
 
-/// The named runs, or else the newest that match the filter, oldest first.
-fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunId>, Error> {
+/// The named runs and steps, or else the newest runs that match the filter, oldest first.
+fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunTarget>, Error> {
     if !arguments.runs.is_empty() {
-        return arguments.runs.iter().map(|run| session.resolve_run("metrics", run)).collect();
+        return arguments.runs.iter().map(|run| session.resolve(run)).collect();
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
-    Ok(runs.into_iter().rev().filter(|run| filter.matches(run)).map(|run| run.run_id).collect())
+    let runs = runs.into_iter().rev().filter(|run| filter.matches(run));
+    Ok(runs.map(|run| RunTarget::run(run.run_id)).collect())
 }
 
-fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
-    let response = session.service.metrics(&run)?;
-    let parameters = response.parameters_json.into_iter();
-    let parameters = parameters.map(|(name, json)| (name, Value::infer(&json))).collect();
-    let metrics = response.metrics.into_iter().map(|metric| {
-        let points = metric.points.into_iter().map(|point| {
-            (point.position, serde_json::from_str(&point.value_json).unwrap_or_default())
-        });
-        ((metric.step, metric.name), points.collect())
-    });
-    Ok(RunMetrics { run_id: run.to_string(), parameters, metrics: metrics.collect() })
-}
-
-/// The metrics of all runs with their titles. A title includes the step if several steps report
-/// that metric.
-fn titles(runs: &[RunMetrics]) -> Vec<(&(String, String), String)> {
-    let keys: BTreeSet<_> = runs.iter().flat_map(|run| run.metrics.keys()).collect();
-    let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
-    let title = |(step, name): &(String, String)| {
-        if is_unique(name) { name.clone() } else { format!("{step}.{name}") }
+/// Without `max_points`, the rows have no series.
+fn load_rows(
+    session: &Session,
+    targets: &[RunTarget],
+    all_attempts: bool,
+    max_points: Option<u32>,
+) -> Result<Vec<MetricRow>, Error> {
+    let load = |target: &RunTarget| {
+        let request = v1::GetMetricsRequest {
+            run_id: target.run.to_string(),
+            path: format_step_path(target.path.as_deref().unwrap_or_default()),
+            attempt: target.attempt.unwrap_or_default(),
+            all_attempts,
+            include_empty: true,
+            include_series: max_points.is_some(),
+            max_points: max_points.unwrap_or_default(),
+        };
+        let read = || session.service.metrics(&request).and_then(collect_metrics);
+        match read() {
+            Err(error) if matches!(error.code, Code::Unreachable | Code::Interrupted) => {
+                std::thread::sleep(RETRY_DELAY);
+                read()
+            }
+            response => response,
+        }
     };
-    keys.iter().map(|key| (*key, title(key))).collect()
-}
-
-/// A row for each run: the parameters that differ, and all metrics.
-fn table(runs: &[RunMetrics]) -> Vec<String> {
-    let names: BTreeSet<&String> = runs.iter().flat_map(|run| run.parameters.keys()).collect();
+    let responses = targets.iter().map(load).collect::<Result<Vec<_>, _>>()?;
     let differs = |name: &&String| {
-        runs.iter().any(|run| run.parameters.get(*name) != runs[0].parameters.get(*name))
+        let mut values = responses.iter().map(|response| response.parameters_json.get(*name));
+        let first = values.next();
+        values.any(|value| Some(value) != first)
     };
-    let differing: Vec<&String> = names.into_iter().filter(differs).collect();
-    let titles = titles(runs);
-    let cell = |text: &str| truncate(&escaped(text), VALUE_WIDTH_MAX);
-    let header = ["RUN".to_owned()].into_iter().chain(differing.iter().map(|name| cell(name)));
-    let mut rows =
-        vec![header.chain(titles.iter().map(|(_, title)| cell(title))).collect::<Vec<_>>()];
-    for run in runs {
-        let values = differing.iter().map(|name| run.parameters.get(*name));
-        let values =
-            values.map(|value| value.map_or_else(String::new, |value| cell(&value.unquoted())));
-        let metrics = titles.iter().map(|(key, _)| {
-            let Some(series) = run.metrics.get(*key) else { return String::new() };
-            let last = series.last().map(|(_, value)| cell(&to_text(value))).unwrap_or_default();
-            if series.len() > 1 { format!("{last} (of {})", series.len()) } else { last }
+    let names = responses.iter().flat_map(|response| response.parameters_json.keys());
+    let differing: BTreeSet<String> = names.filter(differs).cloned().collect();
+    let mut all = Vec::new();
+    for (target, response) in targets.iter().zip(responses) {
+        let parameters = response.parameters_json.into_iter();
+        let parameters: BTreeMap<_, _> =
+            parameters.filter(|it| differing.contains(&it.0)).collect();
+        let rows = response.attempts.into_iter();
+        let mut rows: Vec<_> =
+            rows.map(|it| MetricRow::new(&target.run, &parameters, it)).collect();
+        // An item without metrics is listed if other items of its step have some, or if the user
+        // has asked for a step that has none at all.
+        let recording = rows.iter().filter(|row| !row.metrics.is_empty() || !row.error.is_empty());
+        let steps: BTreeSet<String> = recording.map(|row| row.pattern.clone()).collect();
+        rows.retain(|row| {
+            steps.contains(&row.pattern) || steps.is_empty() && target.path.is_some()
         });
-        rows.push([run.run_id.clone()].into_iter().chain(values).chain(metrics).collect());
+        all.append(&mut rows);
     }
-    let widths: Vec<usize> = (0..rows[0].len())
-        .map(|column| rows.iter().map(|row| width(&row[column])).max().unwrap_or(0))
-        .collect();
-    let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| padded(cell, *width));
-        cells.collect::<Vec<_>>().join("  ")
+    Ok(all)
+}
+
+/// Numbers come first, then other values as text, then NaN, then rows without the name.
+fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), Error> {
+    if !rows.is_empty() && rows.iter().all(|row| row.value(name).is_none()) {
+        let names = rows.iter().flat_map(|row| row.metrics.keys().chain(row.arguments.keys()));
+        let names: BTreeSet<String> = names.map(|name| escaped(name)).collect();
+        let message = format!("no metric or argument is named `{}`", sanitize(name));
+        let detail = format!("the names are {}", Vec::from_iter(names).join(", "));
+        return Err(Error::new(Code::Usage, message).with_detail(detail));
+    }
+    let rank = |json: Option<&str>| match json.map(step_metrics::number) {
+        Some(Some(number)) if !number.is_nan() => (0, number),
+        Some(None) => (1, 0.0),
+        Some(Some(_)) => (2, 0.0),
+        None => (3, 0.0),
     };
-    rows.iter().map(line).collect()
-}
-
-fn to_text(value: &Json) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
-}
-
-fn to_json(run: &RunMetrics) -> Json {
-    let parameters = run.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
-    let metrics = run.metrics.iter().map(|((step, name), series)| {
-        let series: Vec<_> = series.iter().map(|(at, value)| json!([at, value])).collect();
-        json!({ "step": step, "name": name, "series": series })
+    rows.sort_by(|a, b| {
+        let (a, b) = (a.value(name), b.value(name));
+        let ((class_a, number_a), (class_b, number_b)) = (rank(a), rank(b));
+        let text = if class_a == 1 { a.cmp(&b) } else { Ordering::Equal };
+        let order = number_a.total_cmp(&number_b).then(text);
+        class_a.cmp(&class_b).then(if is_descending { order.reverse() } else { order })
     });
-    json!({
-        "run_id": run.run_id,
-        "parameters": parameters.collect::<serde_json::Map<_, _>>(),
-        "metrics": metrics.collect::<Vec<_>>(),
-    })
+    Ok(())
 }
 
-/// A panel for each metric with numbers: a curve for each run, or one over all runs if each has a
-/// single value.
-fn panels(runs: &[RunMetrics]) -> Vec<MetricPanel> {
-    let numbers = |series: &Series| -> Vec<(f64, f64)> {
-        series.iter().filter_map(|(at, value)| Some((*at as f64, value.as_f64()?))).collect()
+fn no_metrics_error(runs: &[String]) -> Error {
+    let message = match runs {
+        [run] => format!("{} has no metrics", sanitize(run)),
+        _ => "the selected runs have no metrics".to_owned(),
     };
-    let panel = |(key, title): (&(String, String), String)| {
-        let curves = runs.iter().filter_map(|run| {
-            let points = run.metrics.get(key).map(numbers).filter(|points| !points.is_empty())?;
-            Some((run.run_id.clone(), points))
-        });
-        let curves: Vec<_> = curves.collect();
-        (!curves.is_empty()).then_some(MetricPanel { title, curves })
-    };
-    titles(runs).into_iter().filter_map(panel).collect()
+    Error::new(Code::NotFound, message)
+        .with_help("dagmar.log(loss=0.25)    in a Python step")
+        .with_help("echo loss=0.25 >> \"$DAGMAR_METRICS\"    in a shell step")
+        .with_help("dagmar help metrics")
 }

@@ -119,7 +119,7 @@ pub enum Command {
     Why(why::WhyArguments),
     /// Show where two runs first differ, and why
     Diff(diff::DiffArguments),
-    /// Compare the metrics of runs
+    /// Show the metrics of steps and items, or compare runs
     Metrics(metrics::MetricsArguments),
     /// Monitor live runs, workers and queued steps
     Top(top::TopArguments),
@@ -330,6 +330,7 @@ fn take_bundle(command: &mut Command) -> Option<String> {
         Command::Show(arguments) => &mut arguments.run,
         Command::Logs(arguments) => &mut arguments.run,
         Command::Why(arguments) => &mut arguments.run,
+        Command::Metrics(arguments) if arguments.runs.len() == 1 => &mut arguments.runs[0],
         Command::Graph(arguments) => arguments.target.as_mut()?,
         Command::Ui(arguments) => arguments.run.as_mut()?,
         _ => return None,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use dagmar_api::collect_metrics;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
 use dagmar_common::host_environment::HostEnvironment;
@@ -157,6 +158,13 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         && let Some(found) = step_environment(session, target, blob)?
     {
         lines.extend([String::new(), environment::summary(&found)]);
+    }
+    if metrics.needs_logs() {
+        let path = format_step_path(target.path.as_deref().unwrap_or_default());
+        let request = v1::GetMetricsRequest { run_id: run.to_string(), path, ..Default::default() };
+        // The run can be shown without them.
+        let response = session.service.metrics(&request).and_then(collect_metrics);
+        metrics.add_from_logs(&response.unwrap_or_default().attempts);
     }
     lines.extend(metrics.lines());
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());

@@ -1,21 +1,28 @@
-//! The metrics of a run, with one line for each step that tracked any.
+//! The metrics in `dagmar show`, with one line for each step or item that has any.
 
-use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunLogEntry};
-use dagmar_common::step_metrics;
+use std::sync::Arc;
+
+use dagmar_common::record::{AttemptStatus, RunLogEntry};
+use dagmar_common::step_metrics::MetricSummary;
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
+use dagmar_proto::v1;
 
 use super::map_items::{Items, RowLimit};
 use super::text::{escaped, padded, truncate, width};
 
-/// Steps that are shown; `-o json` has all.
+/// Steps that are shown; `dagmar metrics` has all.
 const STEPS_MAX: usize = 50;
 /// Longer values are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 30;
+/// The significant digits of a fraction.
+const DIGITS: usize = 6;
 
 #[derive(Default)]
 pub struct Metrics {
     rows: Vec<(String, String)>,
+    /// The paths and names of steps whose metrics, if any, are only in their logs.
+    unsummarized: Vec<(Arc<str>, String)>,
     omitted: usize,
     items: Items,
     limit: RowLimit,
@@ -25,12 +32,44 @@ impl Metrics {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
         let RunLogEntry::Node(node) = entry else { return };
-        let Some(text) = text_of(node) else { return };
-        if self.rows.len() == STEPS_MAX || !self.limit.admits(&node.path) {
-            self.omitted += 1;
-            return;
+        let MetricSummary { metrics, is_partial } = MetricSummary::from_outputs(&node.outputs);
+        if !metrics.is_empty() {
+            let values = metrics.iter().map(|(name, last)| describe(name, &last.json, last.count));
+            let text = values.chain(is_partial.then(|| "…".to_owned())).collect::<Vec<_>>();
+            return self.add(&node.path, self.items.name(&node.path), text.join("  "));
         }
-        self.rows.push((self.items.name(&node.path), text));
+        let has_no_outcome = node.attempts.last().is_some_and(|last| {
+            last.log.is_some()
+                && !matches!(last.status, AttemptStatus::Succeeded | AttemptStatus::Failed)
+        });
+        if (has_no_outcome || is_partial) && self.unsummarized.len() < STEPS_MAX {
+            self.unsummarized.push((node.path.clone(), self.items.name(&node.path)));
+        }
+    }
+
+    /// Whether [`Self::add_from_logs`] may add anything, such as the metrics of running steps.
+    pub fn needs_logs(&self) -> bool {
+        !self.unsummarized.is_empty()
+    }
+
+    pub fn add_from_logs(&mut self, attempts: &[v1::AttemptMetrics]) {
+        for (path, name) in std::mem::take(&mut self.unsummarized) {
+            let step = format_step_path(&path);
+            let Some(attempt) = attempts.iter().find(|it| it.step == step) else { continue };
+            let values =
+                attempt.metrics.iter().map(|it| describe(&it.name, &it.last_json, it.count));
+            if !attempt.metrics.is_empty() {
+                self.add(&path, name, values.collect::<Vec<_>>().join("  "));
+            }
+        }
+    }
+
+    fn add(&mut self, path: &str, name: String, text: String) {
+        if self.rows.len() == STEPS_MAX || !self.limit.admits(path) {
+            self.omitted += 1;
+        } else {
+            self.rows.push((name, text));
+        }
     }
 
     pub fn lines(&self) -> Vec<String> {
@@ -39,29 +78,26 @@ impl Metrics {
         }
         let column = self.rows.iter().map(|(step, _)| width(step)).max().unwrap_or(0);
         let rows = self.rows.iter().map(|(step, text)| format!("{}  {text}", padded(step, column)));
-        let rest = (self.omitted > 0).then(|| format!("… and {} more steps", self.omitted));
+        let rest = (self.omitted > 0)
+            .then(|| format!("… and {} more steps; `dagmar metrics` lists all", self.omitted));
         [String::new(), "METRICS".to_owned()].into_iter().chain(rows).chain(rest).collect()
     }
 }
 
-/// `loss=0.25 (of 10)  score=0.9`. A series shows its last value.
-fn text_of(node: &NodeRecord) -> Option<String> {
-    let metrics = node.outputs.iter().filter_map(|(name, value)| {
-        let (last, steps) = last_value(value);
-        let series = if steps > 1 { format!(" (of {steps})") } else { String::new() };
-        let name = escaped(OutputKind::Metric.name_in(name)?);
-        Some(format!("{name}={}{series}", truncate(&escaped(&last), VALUE_WIDTH_MAX)))
-    });
-    let all: Vec<String> = metrics.collect();
-    (!all.is_empty()).then(|| all.join("  "))
+/// `loss=0.25 (of 10)`: the last value, and the length of the series.
+fn describe(name: &str, json: &str, count: u64) -> String {
+    let series = if count > 1 { format!(" (of {count})") } else { String::new() };
+    format!("{}={}{series}", escaped(name), truncate(&format_value(json), VALUE_WIDTH_MAX))
 }
 
-fn last_value(value: &Value) -> (String, usize) {
-    let points = step_metrics::points(value);
-    let last = points.iter().max_by_key(|(at, _)| *at);
-    match last {
-        Some((Some(_), last)) => (Value::from_json(last).unquoted(), points.len()),
-        _ => (value.unquoted(), 1),
+/// A value for a terminal: text without quotes, and a long fraction rounded.
+pub fn format_value(json: &str) -> String {
+    let is_long_fraction = json.contains('.') && json.len() > DIGITS + 2;
+    let number = json.parse::<f64>().ok().filter(|_| is_long_fraction);
+    match number.and_then(|number| format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok()) {
+        Some(rounded) if (1e-4..1e9).contains(&rounded.abs()) => rounded.to_string(),
+        Some(rounded) => format!("{rounded:e}"),
+        None => escaped(&Value::from_raw_json(json).unquoted()),
     }
 }
 
@@ -70,13 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_shows_its_last_value() {
-        let check = |json: &str, expected: (&str, usize)| {
-            let (text, steps) = last_value(&Value::infer(json));
-            assert_eq!((text.as_str(), steps), expected, "{json}");
-        };
-        check(r#"{"0": 0.5, "10": 0.1, "9": 0.2}"#, ("0.1", 3));
-        check(r#"{"ham": "x"}"#, (r#"{"ham": "x"}"#, 1));
-        check("0.90", ("0.90", 1));
+    fn only_long_fractions_are_rounded() {
+        let values = ["0.90", "0.30000000000000004", "1.23456789e-7", "123456789012", "\"a.b\\n\""];
+        assert_eq!(
+            values.map(format_value),
+            ["0.90", "0.3", "1.23457e-7", "123456789012", "a.b\\n"]
+        );
     }
 }

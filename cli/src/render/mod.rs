@@ -13,6 +13,7 @@ pub mod failure_report;
 pub mod html_report;
 pub mod lineage;
 mod map_items;
+pub mod metric_rows;
 pub mod metrics;
 pub mod plan;
 pub mod progress;

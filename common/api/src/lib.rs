@@ -5,6 +5,7 @@
 
 pub mod artifacts;
 mod local_worker;
+mod metrics;
 mod notices;
 mod retry;
 mod run_log;
@@ -34,6 +35,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 pub use local_worker::LocalWorker;
+pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};
 pub use retry::{ReproduceRequest, ReproducedCode, RetryRequest, RetrySource};
 pub use run_log::{JsonChunks, RunLog, RunLogEntries};
@@ -91,8 +93,6 @@ pub trait RunService: RunAccess {
 
     /// Finds the steps whose results differ between two runs, and the likely causes.
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error>;
-
-    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error>;
 
     /// Streams a listing of the artifacts of a run or a step.
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error>;
@@ -175,6 +175,9 @@ pub trait RunAccess: Send + Sync + 'static {
         run: &RunId,
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error>;
+
+    /// Streams the metrics of attempts. See [`collect_metrics`].
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error>;
 
     /// Returns a handle whose streams stop their threads when `closed` disconnects. Without one
     /// they stop at their next event, which a long-lived server cannot afford.

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
-    ApprovalRequest, JsonChunks, LocalWorker, Notices, ReproduceRequest, ReproducedCode,
-    ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun,
-    SubmitRequest,
+    ApprovalRequest, JsonChunks, LocalWorker, MetricPages, Notices, ReproduceRequest,
+    ReproducedCode, ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog, RunService,
+    StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -476,11 +476,6 @@ impl RunService for Client {
         self.analyze(request, async |mut rpc, request| rpc.diff_runs(request).await)
     }
 
-    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error> {
-        let request = v1::GetMetricsRequest { run_id: run.to_string() };
-        self.analyze(request, async |mut rpc, request| rpc.get_metrics(request).await)
-    }
-
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
         let stream =
             self.analyze(request, async |mut rpc, request| rpc.list_artifacts(request).await)?;
@@ -574,6 +569,12 @@ impl RunAccess for Client {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         self.follow(OutputStream::new(run, query))
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        let stream =
+            self.analyze(request.clone(), async |mut rpc, request| rpc.get_metrics(request).await)?;
+        Ok(Box::new(self.messages(stream)))
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! SVG charts of metrics: one panel for each metric, with a curve or a point for each run.
+//! SVG charts of metrics: one panel for each metric, with a curve or a point for each run or item.
 
 use std::fmt::Write;
 
@@ -15,11 +15,11 @@ const AXIS_HEIGHT: f64 = 30.0;
 const COLORS: [&str; 7] =
     ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#8a8a8a"];
 
-/// One metric of several runs.
+/// One metric of several runs or items.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricPanel {
     pub title: String,
-    /// The points of each run: position and value.
+    /// The label of each curve, and its points: position and value.
     pub curves: Vec<(String, Vec<(f64, f64)>)>,
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use dagmar_common::step_metrics::number_to_json;
 use serde_json::{Value as Json, json};
 
 use crate::WebUrl;
@@ -13,7 +14,7 @@ use crate::http::{BlockingHttpClient, HttpError, post};
 /// The deadline for all requests of one client.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The largest batches that the server accepts.
-const METRICS_MAX: usize = 1_000;
+pub(crate) const METRICS_MAX: usize = 1_000;
 const PARAMETERS_MAX: usize = 100;
 /// The longest parameter that the server accepts.
 const PARAMETER_LENGTH_MAX: usize = 500;
@@ -162,7 +163,8 @@ impl MlflowClient {
 impl MlflowMetric {
     fn to_json(&self) -> Json {
         let key = sanitize_key(&self.name);
-        json!({ "key": key, "value": self.value, "timestamp": self.timestamp, "step": self.step })
+        let value = number_to_json(self.value);
+        json!({ "key": key, "value": value, "timestamp": self.timestamp, "step": self.step })
     }
 }
 

@@ -23,6 +23,7 @@ use dagmar_common::graph::decode;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_common::step_metrics::{self, MetricSource, MetricValue, ReadAttemptLog};
 use dagmar_storage::tree::{self, ContentReader, StoreLister, Tree};
 use dagmar_storage::{BlobSource, files};
 use serde_json::Value as Json;
@@ -55,6 +56,7 @@ pub struct EndedRun<'a> {
     /// Streams the run log, which may be larger than memory.
     pub entries: Box<dyn Fn() -> Entries + 'a>,
     pub locate_blob: &'a BlobLocator,
+    pub read_log: Box<ReadAttemptLog<'a>>,
 }
 
 /// An artifact whose content is in a file of its own.
@@ -91,6 +93,29 @@ impl EndedRun<'_> {
                 _ => Ok(()),
             })
         })
+    }
+
+    /// Visits the metrics of an attempt, until `visit` fails.
+    pub fn for_each_metric(
+        &self,
+        source: &MetricSource<'_>,
+        mut visit: impl FnMut(MetricValue<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut visited = Ok(());
+        let read = source.for_each_value(&*self.read_log, &mut |value| {
+            if visited.is_ok() {
+                visited = visit(value);
+            }
+        });
+        let has_series = source.summary.as_ref().is_some_and(|summary| {
+            summary.is_partial || summary.metrics.values().any(|last| last.count > 1)
+        });
+        match read {
+            // The log may still be on its way from the worker, and the delivery is repeated.
+            Err(error) if has_series && error.code == Code::Unreachable => Err(error),
+            // A log that is lost must not keep the rest of the run from its sink.
+            _ => visited,
+        }
     }
 
     /// The stored artifacts as one directory. Where several have a path, the run's final outputs
@@ -163,7 +188,17 @@ impl EndedRun<'_> {
             RunLogWriter::begin(BufWriter::new(file), header, &lister).map_err(to_error)?;
         let mut writer = writer.with_environments(&read_environment);
         for entry in (self.entries)() {
-            writer.entry(entry?).map_err(to_error)?;
+            let mut entry = entry?;
+            if let RunLogEntry::Node(node) = &mut entry {
+                let mut outputs = node.outputs.clone();
+                step_metrics::expand_outputs(&mut outputs, |visit| {
+                    let latest = MetricSource::all_of(node).pop();
+                    // Without the log, the last values remain.
+                    let _ = latest.map(|source| source.for_each_value(&*self.read_log, visit));
+                });
+                node.outputs = outputs;
+            }
+            writer.entry(entry).map_err(to_error)?;
         }
         writer.finish().and_then(|mut out| out.flush()).map_err(to_error)
     }

@@ -131,6 +131,8 @@ pub struct LogQuery {
     pub stop_at_step_end: bool,
     /// The number of bytes to skip at the start of each attempt.
     pub offset: u64,
+    /// If true, ended attempts also have fragments of [`LogStream::Metrics`].
+    pub include_metrics: bool,
 }
 
 /// A fragment of a step's output as it was written, or the end of an attempt's output.
@@ -186,6 +188,9 @@ pub struct LogEnd {
 pub enum LogStream {
     Stdout,
     Stderr,
+    /// Lines with a [`crate::step_metrics::MetricRecord`] each. They are not output, and do not
+    /// count in its offsets.
+    Metrics,
 }
 
 /// Selects up to `limit` of `steps` by importance, in their original order, and counts the others.

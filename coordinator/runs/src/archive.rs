@@ -18,10 +18,12 @@ use dagmar_common::record::archive_format::{
     seal_manifest, verify_segment,
 };
 use dagmar_common::record::{FrameFolder, RunLogEntry, RunSummary};
+use dagmar_common::step_metrics::ReadAttemptLog;
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::{files, prerelease};
 
 use super::{RunHistory, deletion_hint};
+use crate::logs::{LogReader, read_attempt};
 
 /// The directory of the log segments in an archive.
 const LOGS_DIR: &str = "logs";
@@ -257,11 +259,17 @@ impl Archive {
     }
 
     /// The run as sinks read it.
-    pub fn for_sinks<'a>(&'a self, locate_blob: &'a BlobLocator) -> Result<EndedRun<'a>, Error> {
+    pub fn for_sinks<'a>(
+        &'a self,
+        locate_blob: &'a BlobLocator,
+        logs: &'a dyn LogReader,
+    ) -> Result<EndedRun<'a>, Error> {
         let ArchiveManifest { record, pipeline, .. } = &self.manifest;
         let code = &record.context.code_identities[..];
         let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
-        Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
+        let read_log: Box<ReadAttemptLog<'a>> =
+            Box::new(move |attempt, visit| read_attempt(logs, attempt, visit));
+        Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob, read_log })
     }
 
     /// Hard-links the log segments into the directory of a later generation, whose worker numbers

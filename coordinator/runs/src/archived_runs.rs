@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_api::{ApprovalRequest, RunAccess, RunLog};
+use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
@@ -16,6 +16,7 @@ use dagmar_common::record::watch::{
 use dagmar_common::record::{
     NodeCounts, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
 };
+use dagmar_proto::v1;
 
 use super::archive::Archive;
 use crate::catch_up::missed_changes;
@@ -140,6 +141,10 @@ impl RunAccess for ArchivedRuns {
         };
         let entries = archive.as_ref().unwrap_or(&self.archive).entries();
         stream_stored(entries, self.logs.clone(), query)
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        crate::metrics::stream(self.archive.run_log()?, self.logs.clone(), request)
     }
 
     fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {

@@ -20,7 +20,7 @@ pub mod images;
 pub mod index;
 mod lifecycle;
 pub mod logs;
-mod metrics;
+pub mod metrics;
 pub mod paging;
 mod recorded_inputs;
 pub mod remove;

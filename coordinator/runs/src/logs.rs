@@ -18,7 +18,7 @@ pub const FRAGMENTS_MAX: usize = 64;
 
 /// A source of task output: the segments of a worker in this process, or workers elsewhere.
 pub trait LogReader: Send + Sync + 'static {
-    /// Reads the output of an ended attempt until `visit` returns false.
+    /// Reads the output and the metrics of an ended attempt until `visit` returns false.
     fn read(
         &self,
         location: &LogRange,
@@ -28,6 +28,19 @@ pub trait LogReader: Send + Sync + 'static {
     /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
     /// running.
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error>;
+
+    /// Like [`read`](Self::read), for the metrics that a running attempt has so far. Its location
+    /// has only a fence.
+    fn read_running(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        self.read(location, &mut |text| {
+            visit(text);
+            true
+        })
+    }
 
     /// The step of another run that holds a mutex, as `RUN/STEP`. Only for runs that share mutexes
     /// outside of a coordinator.
@@ -48,11 +61,42 @@ pub trait LogReader: Send + Sync + 'static {
     }
 }
 
+/// The reader where no output is kept.
+pub struct NoLogs;
+
+impl LogReader for NoLogs {
+    fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
+        Ok(None)
+    }
+}
+
 /// A part of the output of a running attempt.
 pub struct LiveOutput {
     pub records: Vec<LogText<Vec<u8>>>,
     /// The offset at which the next read begins.
     pub next: u64,
+}
+
+/// Reads the log of an attempt for its metrics, whether or not it has ended.
+pub fn read_attempt(
+    logs: &dyn LogReader,
+    attempt: &AttemptRecord,
+    visit: &mut dyn FnMut(LogText<&[u8]>),
+) -> Result<(), Error> {
+    match &attempt.log {
+        None => Ok(()),
+        Some(location) if attempt.status == AttemptStatus::Running => {
+            logs.read_running(location, visit)
+        }
+        Some(location) => logs.read(location, &mut |text| {
+            visit(text);
+            true
+        }),
+    }
 }
 
 /// Streams the output of ended attempts, in the order of the run log.
@@ -75,7 +119,14 @@ pub fn stream_stored(
                     for attempt in selected_attempts(&query, &node) {
                         let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
                         // Damaged output of one step must not hide that of the others.
-                        match send_attempt(&*logs, &node.path, attempt, query.offset, &mut send) {
+                        match send_attempt(
+                            &*logs,
+                            &query,
+                            &node.path,
+                            attempt,
+                            query.offset,
+                            &mut send,
+                        ) {
                             Ok(is_connected) => has_reader &= is_connected,
                             Err(error) => _ = first_error.get_or_insert(error),
                         }
@@ -114,6 +165,7 @@ pub fn selected_attempts<'a>(
 /// reader has disconnected.
 pub fn send_attempt(
     logs: &dyn LogReader,
+    query: &LogQuery,
     path: &Arc<str>,
     attempt: &AttemptRecord,
     mut from: u64,
@@ -122,6 +174,10 @@ pub fn send_attempt(
     let Some(location) = attempt.log else { return Ok(true) };
     let (mut is_connected, mut omitted) = (true, 0);
     logs.read(&location, &mut |text| {
+        if text.stream == LogStream::Metrics {
+            is_connected = !query.include_metrics || send(fragment(path, attempt, text.to_vec()));
+            return is_connected;
+        }
         omitted += text.omitted_bytes;
         let skipped = from.min(text.bytes.len() as u64);
         from -= skipped;

@@ -3,10 +3,12 @@
 use std::io::{self, Write};
 
 use crossbeam_channel::{Sender, bounded};
-use dagmar_api::{JsonChunks, RunAccess, RunLog, StepFilter};
+use dagmar_api::{JsonChunks, MetricPages, RunAccess, RunLog, StepFilter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
+use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
+use dagmar_common::step_metrics;
 use dagmar_common::step_path::parse_step_path;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
@@ -14,6 +16,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::StoreLister;
 
+use crate::metrics::SeriesCursor;
 use crate::{RunBackend, Runs};
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -27,14 +30,16 @@ pub(crate) fn stream(
 ) -> Result<JsonChunks, Error> {
     let v1::GetRunLogRequest { run_id, path, attempt } = request;
     let run = check_run_id(&run_id)?;
-    let path = parse_step_path(&path)?;
+    let series = v1::GetMetricsRequest { run_id, path, include_series: true, ..Default::default() };
+    let path = parse_step_path(&series.path)?;
     let filter =
         StepFilter::new((!path.is_empty()).then_some(path), (attempt > 0).then_some(attempt));
-    let (run_log, backend) = (runs.run_log(&run)?, runs.0.clone());
+    let (run_log, runs) = (runs.run_log(&run)?, runs.clone());
     let (sender, receiver) = bounded(CHUNKS_MAX);
     spawn_thread("run-log-json", move || {
         let mut out = Chunker { buffer: Vec::new(), sender };
-        let result = isolated(|| write(&mut out, run_log, filter, &backend));
+        let read_metrics = || runs.metrics(&series);
+        let result = isolated(|| write(&mut out, run_log, filter, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
         let last = result.map(|()| out.take_text());
         let _ = out.sender.send(last);
@@ -47,6 +52,7 @@ fn write(
     run_log: RunLog,
     mut filter: StepFilter,
     store: &dyn BlobSource,
+    read_metrics: &dyn Fn() -> Result<MetricPages, Error>,
 ) -> Result<(), Error> {
     let graph = run_log.decode_graph()?;
     let record = &run_log.record;
@@ -59,8 +65,17 @@ fn write(
     let read_environment = |blob| store.read_environment(blob).ok().flatten();
     let writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
     let mut writer = writer.with_environments(&read_environment);
+    let mut series = None;
     for entry in run_log.entries {
-        filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(to_error))?;
+        filter.apply(entry?, &mut |mut entry| {
+            if let RunLogEntry::Node(node) = &mut entry {
+                step_metrics::expand_outputs(&mut node.outputs, |visit| {
+                    let series = series.get_or_insert_with(|| SeriesCursor::new(read_metrics()));
+                    series.visit(&node.path, visit);
+                });
+            }
+            writer.entry(entry).map_err(to_error)
+        })?;
     }
     filter.check_found(&record.run_id)?;
     writer.finish().map(drop).map_err(to_error)

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
-    ApprovalRequest, JsonChunks, LocalWorker, ReproduceRequest, RetryRequest, RunAccess, RunLog,
-    RunService, StartMode, StartedRun, SubmitRequest,
+    ApprovalRequest, JsonChunks, LocalWorker, MetricPages, ReproduceRequest, RetryRequest,
+    RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::record::eta::{self, Eta};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
@@ -26,8 +26,8 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
-    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, metrics, remove, reproduce, resolve,
-    retry, run_log_json,
+    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, remove, reproduce, resolve, retry,
+    run_log_json,
 };
 
 /// The runs of a cluster or of a directory.
@@ -104,10 +104,6 @@ impl<B: RunBackend> RunService for Runs<B> {
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
         diff::diff(self, &request)
-    }
-
-    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error> {
-        metrics::collect(self.run_log(run)?)
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
@@ -199,6 +195,10 @@ impl<B: RunBackend> RunAccess for Runs<B> {
 
     fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn RunAccess>> {
         Some(Box::new(Runs(self.0.for_stream(closed)?)))
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.metrics(request))
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {

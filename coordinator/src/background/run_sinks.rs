@@ -13,6 +13,7 @@ use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
 use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::logs::{LogReader, NoLogs};
 use queues::{Delivery, DeliveryQueues, QueueKey};
 use serde_json::Value as Json;
 
@@ -24,6 +25,7 @@ pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
     locate_blob: Arc<BlobLocator>,
+    logs: Arc<dyn LogReader>,
     queues: DeliveryQueues,
 }
 
@@ -32,12 +34,12 @@ impl RunSinks {
         let locate_blob =
             Arc::new(|_| Err(Error::new(Code::NotFound, "no artifact store is configured")));
         let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
-        RunSinks { destinations, quarantine, locate_blob, queues }
+        RunSinks { destinations, quarantine, locate_blob, logs: Arc::new(NoLogs), queues }
     }
 
-    /// Lets sinks read the artifacts of runs.
-    pub fn with_blobs(self, locate_blob: Arc<BlobLocator>) -> RunSinks {
-        RunSinks { locate_blob, ..self }
+    /// Lets sinks read the artifacts and the metrics of runs.
+    pub fn with_stores(self, locate_blob: Arc<BlobLocator>, logs: Arc<dyn LogReader>) -> RunSinks {
+        RunSinks { locate_blob, logs, ..self }
     }
 
     pub fn destinations(&self) -> &Arc<Destinations> {
@@ -94,9 +96,10 @@ impl RunSinks {
         for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
             let (history, id, locate_blob) =
                 (history.clone(), run.clone(), self.locate_blob.clone());
+            let logs = self.logs.clone();
             self.enqueue(Some(run), destination, move |sink| {
                 match Archive::newest(&history, &id)? {
-                    Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob)?),
+                    Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob, &*logs)?),
                     None => Ok(()),
                 }
             });

@@ -153,7 +153,7 @@ fn run_daemon(
     let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime.handle())?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
-        .with_blobs(blobs.locator());
+        .with_stores(blobs.locator(), output.clone());
     let config = CoordinatorConfig {
         initial_log,
         peers: members.as_ref().map(ClusterMember::parts),

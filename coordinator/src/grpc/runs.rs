@@ -103,6 +103,7 @@ impl RunGrpc {
 impl run_service_server::RunService for RunGrpc {
     type GetRunStream = ResponseStream<v1::GetRunResponse>;
     type GetRunLogStream = ResponseStream<v1::GetRunLogResponse>;
+    type GetMetricsStream = ResponseStream<v1::GetMetricsResponse>;
     type ListArtifactsStream = ResponseStream<v1::ListArtifactsResponse>;
     type ReadArtifactStream = ResponseStream<v1::ReadArtifactResponse>;
     type WatchRunStream = ResponseStream<v1::WatchRunResponse>;
@@ -204,6 +205,7 @@ impl run_service_server::RunService for RunGrpc {
             follow: request.follow,
             stop_at_step_end: request.stop_at_step_end,
             offset: request.offset,
+            include_metrics: request.include_metrics,
         };
         // Offsets are tracked here, per attempt, because the output of steps is interleaved.
         let (mut offsets, from) = (HashMap::new(), request.offset);
@@ -214,7 +216,7 @@ impl run_service_server::RunService for RunGrpc {
             let mut message = v1::ReadLogsResponse::from(fragment);
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
-            *sent += message.data.len() as u64;
+            *sent += if message.is_metrics { 0 } else { message.data.len() as u64 };
             message.next_offset = *sent;
             if message.end.is_some() {
                 offsets.remove(&(message.path.clone(), message.attempt));
@@ -276,9 +278,10 @@ impl run_service_server::RunService for RunGrpc {
     async fn get_metrics(
         &self,
         request: Request<v1::GetMetricsRequest>,
-    ) -> Result<Response<v1::GetMetricsResponse>, Status> {
-        let run = parse_run_id(&request.get_ref().run_id)?;
-        self.analyze(move |runs| runs.metrics(&run)).await
+    ) -> Result<Response<Self::GetMetricsStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let pages = self.analyze(move |runs| runs.metrics(&request)).await?;
+        Ok(pages.map(|pages| stream_blocking(extensions, pages)))
     }
 
     async fn list_artifacts(

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{ApprovalRequest, RunAccess, RunLog};
+use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog};
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::{LogIndex, RequestId, RunId};
+use dagmar_common::ids::{LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
 use dagmar_common::record::watch::{
@@ -18,6 +18,7 @@ use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::query::{self, RunningTrials};
 use dagmar_coordinator_core::{State, stored};
 use dagmar_daemon::{clock, user};
+use dagmar_proto::v1;
 use dagmar_runs::RunLaunch;
 
 use super::explain::{self, Liveness, LockHolders};
@@ -219,6 +220,11 @@ impl RunAccess for LiveRuns {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         log_streams::logs(self, run, query)
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        let run_log = self.run_log(&check_run_id(&request.run_id)?)?;
+        dagmar_runs::metrics::stream(run_log, self.logs.clone(), request)
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{ApprovalRequest, RunAccess, RunLog, interrupted_error};
+use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog, interrupted_error};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RequestId, RunId};
+use dagmar_common::ids::{Fence, RequestId, RunId, check_run_id};
 use dagmar_common::record::RunHold;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::watch::{
@@ -14,6 +14,7 @@ use dagmar_common::record::watch::{
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::effect::ApplyOutput;
 use dagmar_coordinator_core::query::{self, RunView, RunningTrials};
+use dagmar_proto::v1;
 use dagmar_replica::LogEntry;
 use dagmar_runs::logs;
 use dagmar_runs::logs::LogReader;
@@ -98,6 +99,11 @@ impl RunAccess for InterruptedRuns {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         logs::stream_stored(self.run_log(run)?.entries, self.logs.clone(), query)
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        let run_log = self.run_log(&check_run_id(&request.run_id)?)?;
+        dagmar_runs::metrics::stream(run_log, self.logs.clone(), request)
     }
 
     fn cancel(&self, run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {

@@ -247,7 +247,7 @@ impl LogFollower {
         });
         let mut merge = LogMerger::new(&self.fragments);
         for (key, open) in in_order {
-            let polled = poll_attempt(&self.live, &mut merge, &key.0, open);
+            let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.0, open);
             match polled.inspect_err(|_| _ = merge.flush())? {
                 PollResult::NewOutput => has_new_output = true,
                 PollResult::Idle => {}
@@ -269,6 +269,7 @@ impl LogFollower {
 /// Sends an attempt's output from where the last poll stopped, live or from its record.
 fn poll_attempt(
     live: &LiveRuns,
+    query: &LogQuery,
     merge: &mut LogMerger<'_>,
     path: &Arc<str>,
     open: &mut OpenAttempt,
@@ -277,7 +278,7 @@ fn poll_attempt(
     let is_running = attempt.status == AttemptStatus::Running;
     let Some(location) = attempt.log.filter(|_| is_running) else {
         let mut send = |fragment| merge.push(fragment);
-        return if logs::send_attempt(&*live.logs, path, attempt, *bytes_sent, &mut send)? {
+        return if logs::send_attempt(&*live.logs, query, path, attempt, *bytes_sent, &mut send)? {
             Ok(PollResult::Finished)
         } else {
             Err(StreamEnd::ClientGone)

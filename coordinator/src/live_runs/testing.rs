@@ -1,16 +1,13 @@
 //! Test doubles and fixtures.
 
-use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
-use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, Term};
-use dagmar_common::lease::LogRange;
+use dagmar_common::ids::{LogIndex, RequestId, RunId, Term};
 use dagmar_common::record::Submission;
-use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
 use dagmar_coordinator_core::effect::{ApplyOutput, Reply};
-use dagmar_runs::logs::{LiveOutput, LogReader};
+pub(crate) use dagmar_runs::logs::NoLogs;
 
 /// A submission of a graph without parameters.
 pub(crate) fn submission(run: &str, request: u128, graph: Graph) -> Submission {
@@ -51,16 +48,4 @@ pub(crate) fn apply_entry(state: &mut State, command: Command) -> ApplyOutput {
 
 pub(crate) fn apply(state: &mut State, command: Command) -> Reply {
     apply_entry(state, command).replies.remove(0)
-}
-
-pub(crate) struct NoLogs;
-
-impl LogReader for NoLogs {
-    fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
-        Ok(None)
-    }
 }

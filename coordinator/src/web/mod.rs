@@ -16,7 +16,7 @@ pub use download::is_download;
 use tonic::body::Body;
 
 /// The web UI's JavaScript modules, by import name.
-const MODULES: [(&str, &str); 17] = [
+const MODULES: [(&str, &str); 18] = [
     ("preact", include_str!("../../../web/vendor/preact.js")),
     ("preact/hooks", include_str!("../../../web/vendor/hooks.js")),
     ("htm", include_str!("../../../web/vendor/htm.js")),
@@ -27,6 +27,7 @@ const MODULES: [(&str, &str); 17] = [
     ("ui/runs", include_str!("../../../web/src/runs.js")),
     ("ui/timeline", include_str!("../../../web/src/timeline.js")),
     ("ui/logs", include_str!("../../../web/src/logs.js")),
+    ("ui/metrics", include_str!("../../../web/src/metrics.js")),
     ("ui/embedded_diagram", include_str!("../../../web/src/embedded_diagram.js")),
     ("ui/history", include_str!("../../../web/src/history.js")),
     ("ui/compare", include_str!("../../../web/src/compare.js")),
@@ -47,7 +48,7 @@ const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
-const UI_METHODS: [&str; 23] = [
+const UI_METHODS: [&str; 24] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
@@ -59,6 +60,7 @@ const UI_METHODS: [&str; 23] = [
     "RunService/EstimateEndTime",
     "RunService/ExplainRun",
     "RunService/GetCaller",
+    "RunService/GetMetrics",
     "RunService/GetProgress",
     "RunService/GetRun",
     "RunService/ListArtifacts",

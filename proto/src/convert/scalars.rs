@@ -65,6 +65,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
         OutputKind::Parameter => v1::OutputKind::Parameter,
         OutputKind::File => v1::OutputKind::File,
         OutputKind::Metric => v1::OutputKind::Metric,
+        OutputKind::MetricSeries => v1::OutputKind::MetricSeries,
         OutputKind::CodeIdentity => v1::OutputKind::CodeIdentity,
         OutputKind::FileRequest => v1::OutputKind::FileRequest,
         OutputKind::UnstoredFiles => v1::OutputKind::UnstoredFiles,

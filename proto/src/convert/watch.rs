@@ -163,6 +163,7 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             path: format_step_path(&fragment.path),
             attempt: fragment.attempt,
             is_stderr: fragment.stream == LogStream::Stderr,
+            is_metrics: fragment.stream == LogStream::Metrics,
             data: fragment.bytes,
             time: fragment.at.map(timestamp),
             omitted_bytes: fragment.omitted_bytes,
@@ -180,7 +181,11 @@ impl From<v1::ReadLogsResponse> for LogFragment {
         LogFragment {
             path: to_dot_path(&message.path).into(),
             attempt: message.attempt,
-            stream: if message.is_stderr { LogStream::Stderr } else { LogStream::Stdout },
+            stream: match (message.is_metrics, message.is_stderr) {
+                (true, _) => LogStream::Metrics,
+                (false, true) => LogStream::Stderr,
+                (false, false) => LogStream::Stdout,
+            },
             at: message.time.as_ref().map(wall_time),
             omitted_bytes: message.omitted_bytes,
             bytes: message.data,

@@ -18,11 +18,12 @@ steps:
         assert_eq!(run.code, Some(0), "{run:?}");
     }
     let table = "\
-RUN  rate  loss         score
-one  0.5   0.5 (of 2)   0.5
-two  0.25  0.25 (of 2)  0.25
+RUN  STEP       STATUS  rate  loss          score
+one  fit, test  done    0.5   0.5   (of 2)  0.5
+two  fit, test  done    0.25  0.25  (of 2)  0.25
 ";
-    assert_eq!(project.dagmar(&["metrics", "--tag", "sweep"]).out, table);
+    let ascii = project.command(&["metrics", "--tag", "sweep"]).env("LC_ALL", "C").output();
+    assert_eq!(String::from_utf8(ascii.unwrap().stdout).unwrap(), table);
     assert_eq!(project.dagmar(&["metrics", "two", "one"]).out.lines().count(), 3);
     let svg = project.dagmar(&["metrics", "-o", "svg"]).out;
     assert!(svg.contains("<title>two: 0.25 at 2</title>"), "{svg}");

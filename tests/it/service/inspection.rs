@@ -1,4 +1,4 @@
-//! The JSON run log, diffs, metrics, artifacts and lineage.
+//! The JSON run log, diffs, artifacts and lineage.
 
 use dagmar_api::artifacts::selector;
 use dagmar_common::error::{Code, Error};
@@ -59,9 +59,11 @@ fn the_run_log_is_streamed_as_json() {
 }
 
 #[test]
-fn runs_are_compared_and_their_metrics_collected() {
+fn runs_are_compared() {
     on_each_backend(PIPELINE, |target| {
-        let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
+        for (id, rate) in [("a", 1), ("b", 1), ("c", 2)] {
+            run(target, id, rate);
+        }
         let diff = |right: &str, max_steps| {
             let (left_run_id, right_run_id) = ("a".into(), right.into());
             target.service.diff(v1::DiffRunsRequest { left_run_id, right_run_id, max_steps })
@@ -76,14 +78,6 @@ fn runs_are_compared_and_their_metrics_collected() {
         assert_eq!(cause.difference, Some(v1::Difference { subject, left, right }));
         assert_eq!(json_of(target, &["diff", "a", "c"])["steps"][1]["path"], "fit");
         assert_eq!(diff("../c", 0).unwrap_err().code, Code::BadRunId);
-
-        let metrics = target.service.metrics(&first).unwrap();
-        assert_eq!(metrics.parameters_json["rate"], "1");
-        let [series] = &metrics.metrics[..] else { panic!("{metrics:?}") };
-        let points: Vec<_> =
-            series.points.iter().map(|it| (it.position, &*it.value_json)).collect();
-        assert_eq!((&*series.step, &*series.name), ("fit", "loss"));
-        assert_eq!(points, [(1, "9"), (2, "0.1")]);
     });
 }
 

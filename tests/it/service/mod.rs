@@ -5,6 +5,7 @@ mod descriptions;
 mod environments;
 mod inspection;
 mod lifecycle;
+mod metrics;
 mod retention;
 mod retry;
 mod step_paths;

@@ -57,7 +57,7 @@ fn commands_print_items_in_brackets() {
             (&["graph", "r", "-o", "svg"], FAILED),
             (&["graph", "--timeline", &step], FAILED),
             (&["graph", "r", "-o", "json"], EVERY),
-            (&["metrics", "r", "-o", "json"], EVERY),
+            (&["metrics", "r", "-o", "json"], FAILED),
             (&["run", "--dry-run", "-o", "json"], EVERY),
             (&["retry", "r", "--dry-run"], EVERY),
             (&["retry", "r", "--step", FAILED, "--dry-run", "-o", "json"], EVERY),

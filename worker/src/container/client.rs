@@ -178,7 +178,11 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
     mounts.extend(socket.as_deref().and_then(Path::parent).map(|directory| bind(directory, true)));
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
-        OpenOptions::new().append(true).create(true).open(&output)?;
+        let metrics = outputs::metrics_path(&output);
+        for file in [&output, &metrics] {
+            OpenOptions::new().append(true).create(true).open(file)?;
+        }
+        mounts.push(bind(&metrics, false));
         let exports = exported_variables::exports_path(&output);
         mounts.extend(exports.exists().then(|| bind(&exports, false)));
         mounts.push(bind(&output, false));

@@ -64,7 +64,7 @@ pub fn recover(
         // Parsing outputs requires the types and parameters of the start message.
         let is_readable = entry.is_some()
             || !output.exists() && !exported_variables::exports_path(&output).exists();
-        let running = restore_running(config, entry, None, output, None);
+        let running = restore_running(config, *fence, entry, None, output, None);
         // Its inputs would have to be checked.
         let has_inputs = running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());
         if !started_fences.contains(fence) || !is_readable || running.publishes || has_inputs {

@@ -140,6 +140,7 @@ impl Listener {
         let fence = Fence(exited.fence);
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         let Some(running) = self.shared.trials().remove(fence) else { return };
+        running.close_metrics(&self.shared.logs);
         let exit_status = status_of(exited);
         // Such a trial is not published.
         if matches!(exit_status, None | Some(TrialStatus::Cancelled))
@@ -182,6 +183,11 @@ impl Listener {
         let has_environment =
             running.attempt.as_ref().is_none_or(|attempt| attempt.add_environment(&mut outputs));
         let failed = matches!(status, TrialStatus::Failed(_));
+        running.metrics.summarize(&self.shared.logs, &running.returns, &mut outputs);
+        // The last line of a failed attempt is shown as its error.
+        if !failed {
+            running.metrics.report_losses(&self.shared.logs);
+        }
         let finished = self.shared.logs.finish(fence, exited.omitted, failed);
         let duration = Span(exited.duration_us);
         let outcome = Outcome {
@@ -278,6 +284,7 @@ impl Listener {
         fences.sort_unstable();
         for fence in fences {
             let Some(running) = trials.remove(fence) else { continue };
+            running.close_metrics(&self.shared.logs);
             running.remove_outputs();
             self.shared.logs.finish(fence, 0, false);
             // Its start event may be lost, so the trial counts as started, unless the supervisor

@@ -34,6 +34,7 @@ use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
+use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
 use crate::supervisor::{SupervisorClient, SupervisorMark};
@@ -335,6 +336,7 @@ impl TrialRunner {
         }));
         trials.records.requested(fence, recorded_trial(start));
         let running = RunningTrial {
+            metrics: Arc::new(MetricFile::new(fence, &output, secrets.masks())),
             key,
             output,
             parameters: line.collects_exports.then(|| given_parameters(start, attempt.as_deref())),

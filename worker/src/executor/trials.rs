@@ -3,14 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
 
 use dagmar_common::graph::{ParameterKinds, Return, Task};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, StartedTrial, TrialStatus};
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, spawn_thread};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::RequestBatch;
 use dagmar_supervisor::sync::lock;
@@ -18,12 +19,16 @@ use dagmar_supervisor::sync::lock;
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
+use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, EndedTrial, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
 use crate::trial_records::TrialRecords;
+
+/// How often the metrics of running trials are copied to their logs.
+const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A report of the executor on one of its trials.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +91,7 @@ pub(super) struct RunningTrial {
     pub(super) kinds: Arc<ParameterKinds>,
     /// Masks the secrets in what the task publishes.
     pub(super) masks: Option<Masks>,
+    pub(super) metrics: Arc<MetricFile>,
     /// The name of the program, for messages.
     pub(super) program: String,
     /// The step that it belongs to, if its process can be a fork.
@@ -101,6 +107,12 @@ pub(super) struct RunningTrial {
 }
 
 impl RunningTrial {
+    /// Copies the last metrics to the log. Call it before the outputs are removed.
+    pub(super) fn close_metrics(&self, logs: &LogStore) {
+        let exported = self.parameters.as_ref().map(|_| outputs::exported_metrics(&self.output));
+        self.metrics.close(logs, exported.unwrap_or_default());
+    }
+
     pub(super) fn remove_outputs(&self) {
         outputs::remove(&self.output, self.parameters.is_some());
     }
@@ -108,7 +120,13 @@ impl RunningTrial {
 
 impl Shared {
     pub(super) fn new(trials: Trials, logs: Arc<LogStore>) -> Arc<Self> {
-        Arc::new(Shared { trials: Mutex::new(trials), logs, oom: OomDetector::detect() })
+        let shared =
+            Arc::new(Shared { trials: Mutex::new(trials), logs, oom: OomDetector::detect() });
+        let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
+        if let Err(error) = spawn_thread("metrics", move || follow_metrics(&weak, &logs)) {
+            tracing::warn!("metrics will appear only when their steps end: {error}");
+        }
+        shared
     }
 
     pub(super) fn trials(&self) -> MutexGuard<'_, Trials> {
@@ -116,7 +134,24 @@ impl Shared {
     }
 }
 
+/// Polls the metrics of the running trials, until this supervisor's trials are gone.
+fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
+    loop {
+        std::thread::sleep(METRICS_POLL_INTERVAL);
+        let Some(files) = shared.upgrade().and_then(|it| it.trials().metric_files()) else {
+            return;
+        };
+        files.iter().for_each(|file| file.poll(logs));
+    }
+}
+
 impl Trials {
+    /// The metrics of the trials that have started; None once the supervisor is gone.
+    fn metric_files(&self) -> Option<Vec<Arc<MetricFile>>> {
+        let started = self.running.values().filter(|running| running.started_at.is_some());
+        (!self.supervisor_lost).then(|| started.map(|running| running.metrics.clone()).collect())
+    }
+
     /// Removes a trial that no longer runs, and releases its environment.
     pub(super) fn remove(&mut self, fence: Fence) -> Option<RunningTrial> {
         let running = self.running.remove(&fence)?;

@@ -1,5 +1,6 @@
-//! Logs of tasks: stdout and stderr, kept in shared segments and readable while the task runs.
+//! Logs of tasks: output and metrics, kept in shared segments and readable while the task runs.
 
+pub(crate) mod metrics;
 pub mod segments;
 pub mod tail;
 

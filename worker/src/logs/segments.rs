@@ -5,7 +5,7 @@
 //! The [`LogRange`], from the first chunk to the end of the last, is the only index: chunks of
 //! other attempts in between are skipped by their fence. Segments are not fsynced.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -22,8 +22,8 @@ use dagmar_storage::log_segments::{
 use dagmar_supervisor::sync::lock;
 use tracing::error;
 
-use super::LogText;
-use super::tail::Tail;
+use super::tail::{RETAINED_BYTES, Tail};
+use super::{LogStream, LogText};
 
 /// The size at which an attempt's output in memory becomes a chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -33,6 +33,8 @@ const PENDING_BYTES: usize = 1 << 20;
 const BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// The size beyond which a segment takes no new attempts.
 const SEGMENT_BYTES: u64 = 64 << 20;
+/// How many ended attempts with metrics are remembered.
+const RECENT_ATTEMPTS_MAX: usize = 4_096;
 
 /// The writer of segments, which also reads output that is not written yet.
 pub struct LogStore {
@@ -45,6 +47,8 @@ struct Inner {
     current: u32,
     open: HashMap<u32, Segment>,
     attempts: HashMap<Fence, Attempt>,
+    /// The locations of ended attempts with metrics, whose outcomes may not be recorded yet.
+    recent: BTreeMap<Fence, LogRange>,
     /// The error of the last write, until one succeeds.
     fault: Option<String>,
     /// The first error that lost output.
@@ -67,11 +71,20 @@ struct Attempt {
     body: ChunkBuilder,
     /// None until the first chunk.
     segment: Option<u32>,
-    /// Offset and length of each chunk.
-    chunks: Vec<(u64, u32)>,
-    /// Payload bytes of all chunks.
+    chunks: Vec<StoredChunk>,
+    /// Bytes of output in all chunks.
     stored: u64,
     dropped: u64,
+    /// Bytes of metrics that were appended.
+    metrics: u64,
+}
+
+#[derive(Clone, Copy)]
+struct StoredChunk {
+    offset: u64,
+    length: u32,
+    /// Bytes of output in it.
+    output: u64,
 }
 
 /// The logs of an attempt that has ended.
@@ -101,6 +114,7 @@ impl LogStore {
             current: last + 1,
             open: HashMap::new(),
             attempts: HashMap::new(),
+            recent: BTreeMap::new(),
             fault: None,
             loss_reason: None,
             written: 0,
@@ -144,6 +158,19 @@ impl LogStore {
         }
     }
 
+    /// Appends metrics at `position`, counted in their own bytes. Duplicates are skipped: the next
+    /// daemon reads the metrics of an attempt from their start.
+    pub fn append_metrics(&self, fence: Fence, position: u64, bytes: &[u8]) {
+        let Some(known) = lock(&self.inner).attempts.get(&fence).map(|it| it.metrics) else {
+            return;
+        };
+        let repeated = usize::try_from(known.saturating_sub(position)).unwrap_or(usize::MAX);
+        let text = LogText { stream: LogStream::Metrics, at: None, omitted_bytes: 0, bytes };
+        if let Some(new) = text.skip(repeated) {
+            self.append(fence, new);
+        }
+    }
+
     pub fn append(&self, fence: Fence, text: LogText<&[u8]>) {
         let (mut inner, mut omitted) = (lock(&self.inner), text.omitted_bytes);
         inner.unwritten += text.bytes.len();
@@ -155,6 +182,9 @@ impl LogStore {
             let Some(attempt) = inner.attempts.get_mut(&fence) else { return };
             let omitted = std::mem::take(&mut omitted);
             attempt.body.push(LogText { omitted_bytes: omitted, bytes, ..text });
+            if text.stream == LogStream::Metrics {
+                attempt.metrics += bytes.len() as u64;
+            }
             if attempt.body.len() >= CHUNK_BYTES {
                 inner.seal(fence);
             }
@@ -170,7 +200,28 @@ impl LogStore {
         if let Some(segment) = attempt.segment.and_then(|number| inner.open.get_mut(&number)) {
             segment.attempts -= 1;
         }
-        FinishedLog { location: attempt.location(dropped), last_lines: tail.lines() }
+        let location = attempt.location(dropped);
+        inner.recent.extend(location.filter(|_| attempt.metrics > 0).map(|it| (fence, it)));
+        if inner.recent.len() > RECENT_ATTEMPTS_MAX {
+            inner.recent.pop_first();
+        }
+        FinishedLog { location, last_lines: tail.lines() }
+    }
+
+    /// Writes the log of an attempt that runs or has just ended, and returns its location. None if
+    /// it has no metrics.
+    pub fn locate_metrics(&self, fence: Fence) -> Option<LogRange> {
+        let mut inner = lock(&self.inner);
+        let location = match inner.attempts.get(&fence).map(|attempt| attempt.metrics) {
+            Some(0) => return None,
+            Some(_) => {
+                inner.seal(fence);
+                inner.attempts.get(&fence)?.location(0)?
+            }
+            None => *inner.recent.get(&fence)?,
+        };
+        inner.write_all();
+        Some(location)
     }
 
     /// The total bytes written, which the uploader polls to detect new output.
@@ -211,17 +262,17 @@ impl LogStore {
 impl Attempt {
     fn new(fence: Fence) -> Self {
         let (body, chunks) = (ChunkBuilder::new(fence), Vec::new());
-        Attempt { body, segment: None, chunks, stored: 0, dropped: 0 }
+        Attempt { body, segment: None, chunks, stored: 0, dropped: 0, metrics: 0 }
     }
 
     /// Bytes of both streams that were appended.
     fn position(&self) -> u64 {
-        self.stored + self.body.payload + self.dropped
+        self.stored + self.body.payload.output + self.dropped
     }
 
     fn location(&self, dropped: u64) -> Option<LogRange> {
         let dropped = self.dropped + dropped;
-        let (Some(segment), Some((first, _)), Some((last, length))) =
+        let (Some(segment), Some(first), Some(last)) =
             (self.segment, self.chunks.first(), self.chunks.last())
         else {
             return (dropped > 0).then(|| LogRange {
@@ -230,11 +281,11 @@ impl Attempt {
                 ..LogRange::default()
             });
         };
-        let length = last + u64::from(*length) - first;
+        let length = last.offset + u64::from(last.length) - first.offset;
         Some(LogRange {
             fence: self.body.fence(),
             segment,
-            offset: *first,
+            offset: first.offset,
             length,
             dropped_bytes: dropped,
         })
@@ -259,8 +310,10 @@ impl Inner {
                 end = range.end;
                 let Some(attempt) = self.attempts.get_mut(&fence) else { return };
                 attempt.segment = Some(number);
-                attempt.chunks.push((range.start, (range.end - range.start) as u32));
-                attempt.stored += payload;
+                let (offset, length) = (range.start, (range.end - range.start) as u32);
+                attempt.chunks.push(StoredChunk { offset, length, output: payload.output });
+                attempt.stored += payload.output;
+                attempt.metrics += payload.metrics;
             });
             visited.map_err(io::Error::other)?;
             let attempts = self.attempts.values().filter(|attempt| attempt.segment == Some(number));
@@ -303,9 +356,10 @@ impl Inner {
             segment.attempts += 1;
         }
         let offset = segment.written + segment.pending.len() as u64;
-        attempt.stored += attempt.body.payload;
+        let output = attempt.body.payload.output;
+        attempt.stored += output;
         let length = attempt.body.seal_into(&mut segment.pending);
-        attempt.chunks.push((offset, length));
+        attempt.chunks.push(StoredChunk { offset, length, output });
         if segment.pending.len() >= PENDING_BYTES {
             self.write_all();
         }
@@ -313,7 +367,7 @@ impl Inner {
 
     fn drop_body(&mut self, fence: Fence) {
         if let Some(attempt) = self.attempts.get_mut(&fence) {
-            attempt.dropped += attempt.body.payload;
+            attempt.dropped += attempt.body.payload.output;
             attempt.body = ChunkBuilder::new(fence);
             self.loss_reason = self.loss_reason.take().or_else(|| self.fault.clone());
         }
@@ -355,12 +409,20 @@ impl Inner {
     fn tail(&self, fence: Fence) -> Tail {
         let mut tail = Tail::default();
         let Some(attempt) = self.attempts.get(&fence) else { return tail };
-        if attempt.body.len() < CHUNK_BYTES / 4
-            && let (Some(chunk), Some(segment)) = (attempt.chunks.last(), attempt.segment)
-            && let Ok(bytes) = self.read_chunk(segment, *chunk)
-            && let Ok((_, texts, _)) = chunk::open_first(&bytes)
-        {
-            texts.for_each(|text| tail.push(text.stream, text.bytes));
+        let (mut needed, mut output) = (Vec::new(), attempt.body.payload.output);
+        for chunk in attempt.chunks.iter().rev().filter(|chunk| chunk.output > 0) {
+            if output >= RETAINED_BYTES as u64 {
+                break;
+            }
+            output += chunk.output;
+            needed.push(*chunk);
+        }
+        for chunk in needed.into_iter().rev() {
+            if let Ok(bytes) = self.read_chunk(attempt.segment.unwrap_or(0), chunk)
+                && let Ok((_, texts, _)) = chunk::open_first(&bytes)
+            {
+                texts.for_each(|text| tail.push(text.stream, text.bytes));
+            }
         }
         attempt.body.records().for_each(|text| tail.push(text.stream, text.bytes));
         tail
@@ -378,6 +440,10 @@ impl Inner {
         if from < attempt.stored {
             let segment = attempt.segment.unwrap_or(0);
             for chunk in &attempt.chunks {
+                if position + chunk.output <= live.next {
+                    position += chunk.output;
+                    continue;
+                }
                 let bytes = self.read_chunk(segment, *chunk)?;
                 let (_, texts, _) = chunk::open_first(&bytes)
                     .map_err(|error| LogSegmentError::Damaged(segment, error))?;
@@ -395,7 +461,7 @@ impl Inner {
     fn read_chunk(
         &self,
         number: u32,
-        (offset, length): (u64, u32),
+        StoredChunk { offset, length, .. }: StoredChunk,
     ) -> Result<Vec<u8>, LogSegmentError> {
         let Some(segment) = self.open.get(&number) else {
             return Err(LogSegmentError::Missing(number));
@@ -414,6 +480,9 @@ impl Inner {
 impl LiveLogPage {
     /// Appends the part of a text that was not read before; `position` is where the text starts.
     fn push_unread(&mut self, text: LogText<&[u8]>, position: &mut u64) {
+        if text.stream == LogStream::Metrics {
+            return;
+        }
         let skipped = usize::try_from(self.next.saturating_sub(*position)).unwrap_or(usize::MAX);
         *position += text.bytes.len() as u64;
         if let Some(new) = text.skip(skipped) {

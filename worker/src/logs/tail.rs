@@ -6,7 +6,7 @@ use dagmar_common::limits::{LAST_LINES_BYTES_MAX, LAST_LINES_MAX};
 use super::LogStream;
 
 /// Twice the amount shown, so that a truncated first line can be detected.
-const RETAINED_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
+pub(super) const RETAINED_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
 
 /// The end of an attempt's output, both streams in the order in which they were read.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +17,9 @@ pub struct Tail {
 
 impl Tail {
     pub fn push(&mut self, stream: LogStream, bytes: &[u8]) {
+        if stream == LogStream::Metrics {
+            return;
+        }
         // When the stream changes in the middle of a line, a new line starts.
         let stream_changed = self.last_stream.is_some_and(|last| last != stream);
         if stream_changed && !matches!(self.bytes.last(), None | Some(b'\n')) {

@@ -28,8 +28,8 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
 use super::python::STARTUP_DIR;
-use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
-use super::{exported_variables, parameters};
+use super::variables::{METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
+use super::{exported_variables, outputs, parameters};
 use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::stages::{Attempts, gets_paths};
@@ -622,6 +622,7 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let mut entries = PackedStrings::new();
     let key = format_step_reference(&name.run_id, &name.path);
     entries.push_entry("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
+    entries.push_entry(METRICS, outputs::metrics_path(output).as_os_str().as_bytes());
     entries.push_entry("DAGMAR_STEP", format_step_path(&name.path).as_bytes());
     for variable in ["DAGMAR_ATTEMPT", "MAGNUS_STEP_ATTEMPT", "RUNNABLE_STEP_ATTEMPT"] {
         entries.push_entry(variable, name.attempt.to_string().as_bytes());

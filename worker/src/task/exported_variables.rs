@@ -11,15 +11,16 @@ use std::io::{self, Write};
 use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::{ParameterKinds, Return, ReturnKind};
+use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::scope::Scope;
-use dagmar_common::step_metrics::{self, TrackedMetrics};
+use dagmar_common::step_metrics::{self, MetricRecord};
 use dagmar_common::value::Value;
+use dagmar_daemon::clock;
 use dagmar_storage::files;
 
 use super::output_error::{BadOutput, OutputLocation};
@@ -183,25 +184,21 @@ pub fn outputs(
             OutputValue { key: OutputKind::Parameter.key(name), value, source: OutputSource::File };
         changed.insert(name.clone(), output);
     }
-    let metrics = metrics_in(&exported, returns, &changed);
-    changed.extend(metrics.into_iter().map(|metric| (metric.key.to_string(), metric)));
     Ok(changed)
 }
 
-/// The metrics of a script: its `*_TRACK_*` variables, and what it returns as one.
-fn metrics_in(
-    exported: &BTreeMap<String, Vec<u8>>,
-    returns: &[Return],
-    outputs: &BTreeMap<String, OutputValue>,
-) -> Vec<OutputValue> {
-    let mut tracked = TrackedMetrics::default();
-    for (variable, text) in exported {
-        tracked.add(variable, &String::from_utf8_lossy(text));
+/// The `*_TRACK_*` variables of a script, in the order of their steps.
+pub fn metrics(exports: &[u8]) -> Vec<MetricRecord<'static>> {
+    if !String::from_utf8_lossy(exports).contains("_TRACK_") {
+        return Vec::new();
     }
-    let returned = returns.iter().filter(|entry| entry.kind == ReturnKind::Metric);
-    let returned = returned.filter_map(|entry| Some((&entry.name, outputs.get(&entry.name)?)));
-    let returned = returned.map(|(name, output)| step_metrics::output(name, output.value.clone()));
-    tracked.outputs().chain(returned).collect()
+    let (exported, now) = (parse_variables(exports, &[]).unwrap_or_default(), clock::wall());
+    let records = exported.iter().filter_map(|(variable, text)| {
+        MetricRecord::from_variable(variable, &String::from_utf8_lossy(text), now)
+    });
+    let mut records: Vec<_> = records.collect();
+    records.sort_by_key(|record| record.step);
+    records
 }
 
 /// Parses the exports of a shell: variables of parameters and metrics and those in `returns`, with
@@ -285,7 +282,14 @@ mod tests {
         check(b"export MAGNUS_PRM_text='a b'\n", &[("text", "\"a b\"")]);
         check(b"declare -x RUNNABLE_PRM_y=\"[1,\n2]\"\nexport MAGNUS_PRM_z\n", &[("y", "[1, 2]")]);
         check(b"export MAGNUS_PRM_=1\nexport JUNK=\xff\n", &[]);
-        check(b"export MAGNUS_TRACK_m='1'\n", &[(&OutputKind::Metric.key("m"), "1")]);
+        check(b"export MAGNUS_TRACK_m='1'\n", &[]);
+    }
+
+    #[test]
+    fn tracked_variables_are_ordered_by_step() {
+        let exports = b"export MAGNUS_TRACK_m_STEP_10='1'\nexport MAGNUS_TRACK_m_STEP_9='2'\n";
+        let steps: Vec<_> = metrics(exports).iter().map(|record| record.step).collect();
+        assert_eq!(steps, [Some(9), Some(10)]);
     }
 
     #[test]

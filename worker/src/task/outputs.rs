@@ -1,7 +1,7 @@
 //! The outputs of a task: lines of `$DAGMAR_OUTPUT`, then exported variables.
 //!
 //! Python steps write lines that keep their types: `MARK way name=JSON`. The way is `return`,
-//! `set`, `metric` or `variable`; a variable's JSON is its text.
+//! `set` or `variable`; a variable's JSON is its text.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,8 +15,9 @@ use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Scope;
+use dagmar_common::step_metrics::MetricRecord;
 use dagmar_common::value::Value;
-use dagmar_common::{artifact, code_identity, parameter, step_metrics};
+use dagmar_common::{artifact, code_identity, parameter};
 use dagmar_storage::files;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -27,7 +28,7 @@ use crate::remove_dir::remove_all;
 use crate::run_as;
 
 /// The character in front of typed lines, which no name of a parameter can have.
-const MARK: char = '\u{1e}';
+pub const MARK: char = '\u{1e}';
 /// The prefix of a line with a code identity.
 const CODE: &str = "\u{1e}code ";
 /// The prefix of a line that names a file to store.
@@ -137,9 +138,22 @@ pub fn read_identities(path: &Path) -> Vec<OutputValue> {
 /// Removes a task's files for outputs, even if they are directories.
 pub fn remove(path: &Path, collects_exports: bool) {
     remove_one(path);
+    remove_one(&metrics_path(path));
     if collects_exports {
         remove_one(&exported_variables::exports_path(path));
     }
+}
+
+/// The path of `$DAGMAR_METRICS`, beside `$DAGMAR_OUTPUT`.
+pub fn metrics_path(output: &Path) -> PathBuf {
+    output.with_extension("metrics")
+}
+
+/// The metrics that a script has exported, whether or not it succeeded.
+pub fn exported_metrics(output: &Path) -> Vec<MetricRecord<'static>> {
+    let path = exported_variables::exports_path(output);
+    let exports = read(&path, OutputLocation::Exports, EXPORTS_BYTES_MAX).ok().flatten();
+    exported_variables::metrics(&exports.unwrap_or_default())
 }
 
 /// The file to which the tracer of a task writes, beside its `$DAGMAR_OUTPUT`.
@@ -196,13 +210,10 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             continue;
         }
         if let Some(typed) = line.strip_prefix(MARK) {
-            let Some((name, way, value)) = parse_typed(typed, kinds) else {
+            let Some((name, precedence, value)) = parse_typed(typed, kinds) else {
                 return Err(bad("invalid typed value; expected `name=value`"));
             };
-            match way {
-                Some(precedence) => add(name, precedence, value),
-                None => others.push(step_metrics::output(name, value)),
-            }
+            add(name, precedence, value);
             continue;
         }
         let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
@@ -262,21 +273,15 @@ fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     Some(text(identifier).map(|identifier| code_identity::output(kind, &identifier)))
 }
 
-/// Parses a typed line after its mark. A metric has no precedence, since it is not a parameter.
-fn parse_typed<'a>(
-    line: &'a str,
-    kinds: &ParameterKinds,
-) -> Option<(&'a str, Option<Precedence>, Value)> {
+/// Parses a typed line after its mark.
+fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Precedence, Value)> {
     let (way, rest) = line.split_once(' ')?;
     let (name, json) = rest.split_once('=')?;
     let value = Value::parse(json).ok().filter(|_| parameter::is_name(name))?;
     match way {
-        "return" => Some((name, Some(Precedence::Returned), value)),
-        "set" => Some((name, Some(Precedence::Set), value)),
-        "variable" => {
-            Some((name, Some(Precedence::Set), kinds.parse_variable(name, &value.as_text()?)))
-        }
-        "metric" => Some((name, None, value)),
+        "return" => Some((name, Precedence::Returned, value)),
+        "set" => Some((name, Precedence::Set, value)),
+        "variable" => Some((name, Precedence::Set, kinds.parse_variable(name, &value.as_text()?))),
         _ => None,
     }
 }
@@ -443,21 +448,18 @@ mod tests {
     fn typed_lines_keep_their_types_and_returned_values_win() {
         let kinds = [("version".to_owned(), dagmar_common::graph::ParameterKind::Text)];
         let file = "\u{1e}return version=\"1.10\"\n\u{1e}return a=\"1\"\na=2\nb=1\n\u{1e}set b=2\n\
-                    \u{1e}variable c=\"[1,2]\"\n\u{1e}set d=\"7\"\n\
-                    \u{1e}metric b=0.5\n";
+                    \u{1e}variable c=\"[1,2]\"\n\u{1e}set d=\"7\"\n";
         let outputs = parse(file.as_bytes(), &kinds.into_iter().collect()).unwrap();
         let found: Vec<_> = outputs
             .iter()
             .map(|output| (&*output.key, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
-        let metric = OutputKind::Metric.key("b");
         let expected = [
             ("a", "\"1\"", File),
             ("b", "1", File),
             ("c", "[1, 2]", Variable),
             ("d", "\"7\"", Variable),
-            (&*metric, "0.5", Variable),
             ("version", "\"1.10\"", File),
         ];
         assert_eq!(found, expected);

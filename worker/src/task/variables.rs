@@ -15,6 +15,9 @@ pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 pub const TRACED: &str = "DAGMAR_TRACED";
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
+/// The file to which an attempt appends its metrics.
+pub const METRICS: &str = "DAGMAR_METRICS";
+
 /// The socket on which an attempt asks for data, and the token with which it identifies itself.
 pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
@@ -29,10 +32,11 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 29] = [
+pub const RESERVED: [&str; 30] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
+    METRICS,
     DATA_SOCKET,
     DATA_TOKEN,
     ENVIRONMENT_REPORT,

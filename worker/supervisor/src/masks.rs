@@ -18,6 +18,7 @@ fn pair_of(first: u8, second: u8) -> usize {
 }
 
 /// Replaces secrets in both streams of a task, also where a secret is split over several writes.
+#[derive(Clone)]
 pub struct Masks {
     /// Longest first, so that a secret is fully masked even if another one is its prefix.
     forms: Vec<Vec<u8>>,

@@ -312,6 +312,7 @@ impl ResumableStream for OutputStream {
             follow: self.query.follow,
             stop_at_step_end: self.query.stop_at_step_end,
             offset: self.query.offset,
+            include_metrics: self.query.include_metrics,
         };
         service.read_logs(request).await
     }

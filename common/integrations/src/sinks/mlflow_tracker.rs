@@ -1,18 +1,22 @@
 //! MLflow tracking. Steps find an MLflow run in their environment, and the metrics of all steps are
 //! logged to it when the run ends.
 
+use std::collections::BTreeMap;
+
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunRecord, RunStatus};
+use dagmar_common::record::RunStatus;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::step_metrics::{self, MetricSource};
 use dagmar_common::time::WallTime;
+use dagmar_common::value::Value;
 use dagmar_daemon::clock;
-use serde_json::Value as Json;
 
 use super::{EndedRun, RunSink};
 use crate::WebUrl;
 use crate::destinations::DestinationOrigin;
-use crate::mlflow::{MlflowClient, MlflowCredentials, MlflowMetric, TerminalStatus};
+use crate::mlflow::{METRICS_MAX, MlflowClient, MlflowCredentials, MlflowMetric, TerminalStatus};
 
 /// The experiment of runs without a tag.
 const DEFAULT_EXPERIMENT: &str = "Default";
@@ -71,79 +75,73 @@ impl RunSink for Tracker {
             DestinationOrigin::TrustedRun => (MlflowCredentials::FromEnvironment, existing_run),
             DestinationOrigin::Run => (MlflowCredentials::None, existing_run),
         };
-        let (mut points, mut parameters) = (Vec::new(), Vec::new());
-        run.for_each_node(|node| {
-            collect_metrics(node, &mut points, &mut parameters);
-            Ok(())
-        })?;
-        MlflowClient::new(&self.url, credentials)
-            .and_then(|mlflow| report(&mlflow, run.record, existing_run, &points, &parameters))
-            .map_err(|reason| delivery_error(&reason))
-    }
-}
-
-fn report(
-    mlflow: &MlflowClient,
-    record: &RunRecord,
-    existing_run: Option<&str>,
-    points: &[MlflowMetric],
-    parameters: &[(String, String)],
-) -> Result<(), String> {
-    let name = record.run_id.as_str();
-    let run = match existing_run {
-        Some(run) => run.to_owned(),
-        // The tracker is selected by name, or was unreachable when the run started.
-        None => {
-            mlflow.create_run(experiment(&record.tag), name, milliseconds(record.submitted_at))?
-        }
-    };
-    // Finish the run even if the server rejects a metric.
-    let logged =
-        mlflow.log_metrics(&run, points).and_then(|()| mlflow.log_parameters(&run, parameters));
-    let status = match record.status {
-        RunStatus::Succeeded => TerminalStatus::Finished,
-        RunStatus::Cancelled => TerminalStatus::Killed,
-        _ => TerminalStatus::Failed,
-    };
-    mlflow.finish_run(
-        &run,
-        name,
-        status,
-        milliseconds(record.ended_at.unwrap_or(record.submitted_at)),
-    )?;
-    logged
-}
-
-/// Numeric metrics become MLflow metrics, and all others MLflow parameters.
-fn collect_metrics(
-    node: &NodeRecord,
-    points: &mut Vec<MlflowMetric>,
-    parameters: &mut Vec<(String, String)>,
-) {
-    let timestamp = node.attempts.last().map_or(0, |attempt| {
-        milliseconds(WallTime(attempt.started_at.0 + attempt.duration.0 as i64))
-    });
-    // Step names and frame keys alternate in a path. The items of a map form a series.
-    let keys = node.path.split('.').skip(1).step_by(2);
-    let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
-    for (name, value) in &node.outputs {
-        let Some(name) = OutputKind::Metric.name_in(name) else { continue };
-        let mut add = |step: i64, value: &Json| match value.as_f64() {
-            Some(value) => {
-                points.push(MlflowMetric { name: name.to_owned(), value, step, timestamp })
-            }
-            None => {
-                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                parameters.push((format!("{name}_{step}"), text));
-            }
+        let failed = |reason: String| delivery_error(&reason);
+        let mlflow = MlflowClient::new(&self.url, credentials).map_err(failed)?;
+        let (record, name) = (run.record, run.record.run_id.as_str());
+        let id = match existing_run {
+            Some(id) => id.to_owned(),
+            // The tracker is selected by name, or was unreachable when the run started.
+            None => mlflow
+                .create_run(experiment(&record.tag), name, milliseconds(record.submitted_at))
+                .map_err(failed)?,
         };
-        match value.to_json() {
-            Json::Object(steps) if steps.keys().all(|step| step.parse::<i64>().is_ok()) => {
-                steps.iter().for_each(|(step, value)| add(step.parse().unwrap_or(0), value));
-            }
-            value => add(item, &value),
-        }
+        // Finish the run even if the server rejects a metric.
+        let logged = log_metrics(&mlflow, &id, run);
+        let status = match record.status {
+            RunStatus::Succeeded => TerminalStatus::Finished,
+            RunStatus::Cancelled => TerminalStatus::Killed,
+            _ => TerminalStatus::Failed,
+        };
+        let ended = milliseconds(record.ended_at.unwrap_or(record.submitted_at));
+        mlflow.finish_run(&id, name, status, ended).map_err(failed)?;
+        logged
     }
+}
+
+/// Logs the latest attempt of each step. Numbers become MLflow metrics, and all other values MLflow
+/// parameters.
+///
+/// MLflow has one series for each key. The key is therefore `STEP/NAME` for an item or an iteration,
+/// and for a name that several steps record.
+fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<(), Error> {
+    let failed = |reason: String| delivery_error(&reason);
+    let is_item = |path: &str| wildcard_path(path) != path;
+    let mut steps_by_name = BTreeMap::<String, u32>::new();
+    run.for_each_node(|node| {
+        let names = node.outputs.iter().filter_map(|(key, _)| OutputKind::Metric.name_in(key));
+        for name in names.filter(|_| !is_item(&node.path)) {
+            *step_metrics::entry(&mut steps_by_name, name) += 1;
+        }
+        Ok(())
+    })?;
+    let (mut points, mut parameters) = (Vec::new(), BTreeMap::new());
+    run.for_each_node(|node| {
+        let Some(source) = MetricSource::all_of(node).pop() else { return Ok(()) };
+        let is_item = is_item(&node.path);
+        let is_summarized =
+            |name: &str| source.summary.as_ref().is_some_and(|it| it.metrics.contains_key(name));
+        run.for_each_metric(&source, |value| {
+            let steps = steps_by_name.get(value.name).copied().unwrap_or(0);
+            let name = if is_item || steps > u32::from(is_summarized(value.name)) {
+                format!("{}/{}", node.path, value.name)
+            } else {
+                value.name.to_owned()
+            };
+            let (step, timestamp) = (value.position(), milliseconds(value.time));
+            if let Some(value) = step_metrics::number(value.json) {
+                points.push(MlflowMetric { name, value, step, timestamp });
+            } else {
+                let text = Value::from_raw_json(value.json).unquoted();
+                parameters.insert(format!("{name}_{step}"), text);
+            }
+            if points.len() == METRICS_MAX {
+                mlflow.log_metrics(id, &std::mem::take(&mut points)).map_err(failed)?;
+            }
+            Ok(())
+        })
+    })?;
+    mlflow.log_metrics(id, &points).map_err(failed)?;
+    mlflow.log_parameters(id, &Vec::from_iter(parameters)).map_err(failed)
 }
 
 fn experiment(tag: &str) -> &str {
@@ -156,6 +154,6 @@ fn milliseconds(at: WallTime) -> i64 {
 
 fn delivery_error(reason: &str) -> Error {
     Error::new(Code::Unreachable, format!("cannot send metrics to MLflow: {reason}"))
-        .with_detail("the metrics are still recorded in the run log")
-        .with_help("dagmar show RUN")
+        .with_detail("the metrics are still stored with the run")
+        .with_help("dagmar metrics RUN")
 }

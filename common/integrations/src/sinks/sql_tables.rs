@@ -6,7 +6,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in, is_unavailable};
 use dagmar_common::record::{NodeRecord, RunRecord, display};
-use dagmar_common::step_metrics;
+use dagmar_common::step_metrics::{self, MetricSource};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
@@ -69,6 +69,8 @@ const TABLES: [Table; 6] = [
             ("position", Integer),
             ("value", Real),
             ("text", Text),
+            ("attempt", Integer),
+            ("time", Time),
         ],
     },
     Table {
@@ -99,6 +101,7 @@ fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), S
     match table {
         "runs" => emit(run_row(run.record, run.pipeline)),
         "parameters" => emit_parameter_rows(run.record, emit),
+        "metrics" => emit_metric_rows(run, emit).map_err(|error| error.to_string()),
         "files" => emit_file_rows(run, emit).map_err(|error| error.to_string()),
         _ => {
             let result = run.for_each_node(|node| {
@@ -140,6 +143,28 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
         emit(vec![text(run), text(name), find(start, name), find(end, name)])?;
     }
     Ok(())
+}
+
+fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
+    run.for_each_node(|node| {
+        let step = format_step_path(&node.path);
+        MetricSource::all_of(node).iter().try_for_each(|source| {
+            run.for_each_metric(source, |value| {
+                let number = step_metrics::number(value.json).filter(|number| number.is_finite());
+                let row = vec![
+                    text(run.record.run_id.as_str()),
+                    text(&step),
+                    text(value.name),
+                    Some(value.position().to_string()),
+                    number.map(|number| number.to_string()),
+                    number.is_none().then(|| Value::from_raw_json(value.json).unquoted()),
+                    source.attempt.map(|attempt| attempt.number.to_string()),
+                    (value.time.0 > 0).then(|| value.time.rfc3339()),
+                ];
+                emit(row).map_err(|reason| Error::new(Code::Unreachable, reason))
+            })
+        })
+    })
 }
 
 fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
@@ -191,19 +216,6 @@ fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
                 ])
             });
             attempts.collect()
-        }
-        "metrics" => {
-            let metrics = node.outputs.iter().filter_map(|(name, value)| {
-                let name = OutputKind::Metric.name_in(name)?;
-                let points = step_metrics::points(value).into_iter();
-                Some(points.map(move |(position, value)| {
-                    let number = value.as_f64().map(|number| number.to_string());
-                    let string = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                    let string = number.is_none().then_some(string);
-                    vec![text(name), position.map(|at| at.to_string()), number, string]
-                }))
-            });
-            metrics.flatten().map(row).collect()
         }
         _ => Vec::new(),
     }

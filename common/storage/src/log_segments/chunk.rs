@@ -1,7 +1,8 @@
-//! One chunk of a log segment: records of one attempt's stdout and stderr, in an envelope.
+//! One chunk of a log segment: records of one attempt's output and metrics, in an envelope.
 //!
 //! The body is `fence u64`, then any number of `stream u8 | at i64 | omitted u64 | length u32 |
-//! bytes`, little-endian. Stream 1 is stdout, 2 is stderr; `at` is in microseconds since 1970.
+//! bytes`, little-endian. Stream 1 is stdout, 2 is stderr and 3 is metrics; `at` is in microseconds
+//! since 1970.
 
 use std::ops::Range;
 
@@ -23,13 +24,33 @@ pub struct ChunkBuilder {
     bytes: Vec<u8>,
     /// The last record: its offset, its stream and its time.
     last: Option<(usize, LogStream, i64)>,
-    /// Payload bytes of all records, headers excluded.
-    pub payload: u64,
+    pub payload: ChunkPayload,
+}
+
+/// The bytes in the records of a chunk, headers excluded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChunkPayload {
+    /// Stdout and stderr.
+    pub output: u64,
+    pub metrics: u64,
+}
+
+impl ChunkPayload {
+    pub fn add(&mut self, text: LogText<&[u8]>) {
+        match text.stream {
+            LogStream::Stdout | LogStream::Stderr => self.output += text.bytes.len() as u64,
+            LogStream::Metrics => self.metrics += text.bytes.len() as u64,
+        }
+    }
 }
 
 impl ChunkBuilder {
     pub fn new(fence: Fence) -> Self {
-        ChunkBuilder { bytes: fence.0.to_le_bytes().to_vec(), last: None, payload: 0 }
+        ChunkBuilder {
+            bytes: fence.0.to_le_bytes().to_vec(),
+            last: None,
+            payload: ChunkPayload::default(),
+        }
     }
 
     pub fn fence(&self) -> Fence {
@@ -37,7 +58,7 @@ impl ChunkBuilder {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.payload == 0
+        self.payload == ChunkPayload::default()
     }
 
     pub fn len(&self) -> usize {
@@ -70,7 +91,7 @@ impl ChunkBuilder {
         let start = header + RECORD_HEADER_BYTES;
         let length = (self.bytes.len() - start) as u32;
         self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
-        self.payload += bytes.len() as u64;
+        self.payload.add(text);
     }
 
     /// Writes the chunk to `out`, empties this body, and returns the length of the chunk.
@@ -80,7 +101,7 @@ impl ChunkBuilder {
         self.bytes.truncate(FENCE_BYTES);
         self.bytes.shrink_to(4 << 10);
         self.last = None;
-        self.payload = 0;
+        self.payload = ChunkPayload::default();
         (out.len() - start) as u32
     }
 
@@ -147,8 +168,8 @@ impl<'a> Iterator for ChunkRecords<'a> {
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
-        let is_stderr = *stream == stream_number(LogStream::Stderr);
-        let stream = if is_stderr { LogStream::Stderr } else { LogStream::Stdout };
+        let mut others = [LogStream::Stderr, LogStream::Metrics].into_iter();
+        let stream = others.find(|it| stream_number(*it) == *stream).unwrap_or(LogStream::Stdout);
         Some(LogText { stream, at: (at != 0).then_some(WallTime(at)), omitted_bytes, bytes })
     }
 }
@@ -157,6 +178,7 @@ fn stream_number(stream: LogStream) -> u8 {
     match stream {
         LogStream::Stdout => 1,
         LogStream::Stderr => 2,
+        LogStream::Metrics => 3,
     }
 }
 
@@ -178,7 +200,7 @@ mod tests {
         body.push(text(Stderr, 1_007, 0, b"oh"));
         body.push(text(Stdout, 1_008, 0, b"c"));
         body.push(text(Stdout, 1_008, 9, b"after a gap"));
-        assert_eq!(body.payload, 22);
+        assert_eq!(body.payload.output, 22);
         let mut out = b"before".to_vec();
         let length = body.seal_into(&mut out) as usize;
         assert_eq!(out.len(), 6 + length);

@@ -106,10 +106,12 @@ pub fn chunks_in(
 pub fn visit_chunks(
     directory: &Path,
     number: u32,
-    visit: &mut dyn FnMut(Range<u64>, Fence, u64),
+    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkPayload),
 ) -> Result<(), LogSegmentError> {
     let walked = walk(directory, number, 0..u64::MAX, &mut |range, fence, records| {
-        visit(range, fence, records.map(|text| text.bytes.len() as u64).sum());
+        let mut payload = chunk::ChunkPayload::default();
+        records.for_each(|text| payload.add(text));
+        visit(range, fence, payload);
     });
     match walked {
         Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
@@ -204,7 +206,9 @@ fn walk(
         }
         Err(error) => return Err(LogSegmentError::Read(error)),
     };
-    let (mut buffer, mut filled, mut next) = (vec![0; READ_BYTES], 0, range.start);
+    // Most attempts write little, and a reader may visit thousands of them.
+    let size = (range.end - range.start).min(READ_BYTES as u64) as usize;
+    let (mut buffer, mut filled, mut next) = (vec![0; size], 0, range.start);
     loop {
         let remaining = range.end.saturating_sub(next + filled as u64);
         let capacity = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len() - filled);

@@ -237,6 +237,14 @@ impl LogReader for RunOutputReader {
         Ok(())
     }
 
+    fn read_running(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        self.shared.logs.read_running(location, visit)
+    }
+
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         self.shared.logs.live(fence, from)
     }

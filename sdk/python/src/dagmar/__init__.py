@@ -6,6 +6,7 @@ classes are imported lazily.
 
 from typing import TYPE_CHECKING
 
+from dagmar.runtime.metrics import log
 from dagmar.runtime.step_api import (
     NotFound,
     end_interactive_session,
@@ -129,6 +130,7 @@ __all__ = [
     "get_secret",
     "get_tag",
     "json",
+    "log",
     "metric",
     "pickled",
     "put_in_catalog",

@@ -18,6 +18,7 @@ use crate::executor::gpus::GpuAllocator;
 use crate::executor::journal::{self, Journal, JournalEntry};
 use crate::executor::listener::Listener;
 use crate::executor::trials::{RunningTrial, Shared, TrialReport, Trials};
+use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempts, Stages, Workspace, returns_data, task_directory};
 use crate::supervisor::{AdoptableSupervisor, SupervisorClient};
@@ -99,7 +100,7 @@ fn adopt(
         let workspace = stages.adopt_workspace(*fence, run);
         let started = trial.process.as_ref().map(wall_start_time);
         let pid = trial.process.map(|process| process.pid);
-        let restored = restore_running(config, entry, pid, output, workspace);
+        let restored = restore_running(config, *fence, entry, pid, output, workspace);
         running.insert(*fence, RunningTrial { started_at: started, ..restored });
     }
     if !running.is_empty() {
@@ -142,6 +143,7 @@ fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
 /// A running trial as its start message and its files describe it.
 pub(in crate::executor) fn restore_running(
     config: &ExecutorConfig,
+    fence: Fence,
     entry: Option<&JournalEntry>,
     pid: Option<u32>,
     output: PathBuf,
@@ -165,6 +167,7 @@ pub(in crate::executor) fn restore_running(
     let collects_exports = exported_variables::exports_path(&output).exists();
     let attempt = config.attempts.as_ref().zip(start).map(|(all, start)| all.adopt(start));
     RunningTrial {
+        metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
         key: ScopeKey::default(),
         output,
         parameters: start

@@ -311,3 +311,21 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     write_line(4, b"new");
     assert_eq!(segments_in(directory.path()).unwrap(), [2], "segment numbers are never reused");
 }
+
+#[test]
+fn metrics_are_not_output() {
+    let directory = TempDir::new().unwrap();
+    let (segments, fence) = (LogStore::open(directory.path()).unwrap(), Fence(1));
+    let metrics = vec![b'm'; 3 * CHUNK_BYTES];
+    segments.start(fence);
+    segments.append_at(fence, 0, text(LogStream::Stdout, b"one li"));
+    assert_eq!(segments.locate_metrics(fence), None);
+    segments.append_metrics(fence, 0, &metrics);
+    segments.append_at(fence, 6, text(LogStream::Stdout, b"ne\n"));
+    segments.append_metrics(fence, metrics.len() as u64, &metrics);
+    let live = segments.read_live(fence, 4, usize::MAX).unwrap().unwrap();
+    assert_eq!((collect(&live.texts), live.next), ([b"line\n".to_vec(), Vec::new()], 9));
+    let finished = segments.finish(fence, 0, true);
+    assert_eq!(finished.last_lines, "one line");
+    assert_eq!(segments.locate_metrics(fence), finished.location);
+}

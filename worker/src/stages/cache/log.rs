@@ -1,19 +1,23 @@
 //! The output of a cached attempt. Its blob holds log chunks without a fence and without times, so
-//! that equal output is stored once.
+//! that equal output is stored once. It has all of the attempt's metrics.
 
 use std::collections::VecDeque;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Fence;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::LogRange;
+use dagmar_common::limits::METRICS_BYTES_MAX;
 use dagmar_daemon::clock;
 use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
-use dagmar_storage::log_segments::{self, LogText};
+use dagmar_storage::log_segments::{self, LogStream, LogText};
+use dagmar_storage::{BlobSource, regular_file};
 
 use crate::logs::segments::LogStore;
 
 /// Of a longer log, this much of the start and of the end is kept.
 const PART_BYTES_MAX: usize = 2 << 20;
+/// More than the metrics and both parts of the output can take.
+const BLOB_BYTES_MAX: u64 = 2 * METRICS_BYTES_MAX;
 
 /// The blob for the output of an attempt.
 pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
@@ -21,7 +25,8 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
     let (mut tail_bytes, mut omitted) = (0, 0);
     let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
         let text = LogText { at: None, ..text };
-        if body.len() < PART_BYTES_MAX {
+        let output_bytes = body.len() - body.payload.metrics as usize;
+        if text.stream == LogStream::Metrics || output_bytes < PART_BYTES_MAX {
             return body.push(text);
         }
         tail_bytes += text.bytes.len();
@@ -41,6 +46,11 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
     let mut blob = Vec::new();
     body.seal_into(&mut blob);
     Ok(blob)
+}
+
+pub fn load(store: &dyn BlobSource, blob: Digest) -> Result<Vec<u8>, Error> {
+    regular_file::read(store.open_blob(blob)?, BLOB_BYTES_MAX)
+        .map_err(|error| Error::new(Code::Storage, format!("cannot read the stored log: {error}")))
 }
 
 /// Makes the output in a blob that of another attempt.

@@ -23,7 +23,7 @@ use dagmar_storage::trace::{
     StepKey, Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
-use dagmar_storage::{BlobSource, CachedResult, Selector};
+use dagmar_storage::{CachedResult, Selector};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
@@ -402,7 +402,7 @@ impl Trial<'_> {
         self.renew(self.blobs_of(&hit)?)?;
         let Hit { result, trace, restoration } = hit;
         let traced = trace.result.unwrap_or_default();
-        let log = traced.log.map(|blob| workspaces.read_blob(blob)).transpose()?;
+        let log = traced.log.map(|blob| log::load(workspaces, blob)).transpose()?;
         let is_shared = restoration.paths().any(|it| lock(&self.run.shared_paths).contains(it));
         let applied = restoration.apply(workspaces, self.project);
         if is_shared {

@@ -98,7 +98,7 @@ def main() -> None:
             if preload_file and not os.access(preload_file, os.F_OK):
                 preload.write(os.fsdecode(preload_file))
             # This must also run after `sys.exit(0)`. The worker ignores outputs of failed steps.
-            metrics.track_environment()
+            metrics.flush()
             if texts := parameters.set_in_environment():
                 outputs.append([outputs.record("variable", *item) for item in texts.items()])
     except (StepError, data.FetchError) as error:
@@ -534,7 +534,7 @@ def _undeclared_records(value: Any, target: str) -> list[str]:
 
 
 def _store(name: str, kind: str, value: Any, target: str) -> Any:
-    """Saves an object, resolves a path or tracks a metric. Returns the value of the parameter."""
+    """Saves an object, resolves a path or converts a metric. Returns the parameter's value."""
     try:
         if kind == "object":
             value = data.save_object(name, value)
@@ -542,7 +542,6 @@ def _store(name: str, kind: str, value: Any, target: str) -> Any:
             value = _absolute_paths(name, value)
         elif kind == "metric":
             value = outputs.to_json(name, value, is_metric=True)
-            metrics.track(0, {name: value})
     except ValueError as error:
         raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
     return value

@@ -137,8 +137,8 @@ def end_interactive_session() -> None:
     _SESSION.clear()
 
 
-def track_this(step: int = 0, **values: Any) -> None:
-    """Records metrics in the run log. Values with different `step` numbers form a series."""
+def track_this(step: int | None = None, **values: Any) -> None:
+    """Records metrics like `log`, but with names in lower case, as Magnus and runnable do."""
     metrics.track(step, values)
 
 

@@ -1,0 +1,330 @@
+//! The rows of `dagmar metrics`, as a table, as JSON and as the panels of a chart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+
+use dagmar_common::ids::RunId;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::json::JsonWriter;
+use dagmar_common::step_metrics;
+use dagmar_common::step_path::to_dot_path;
+use dagmar_diagram::MetricPanel;
+use dagmar_proto::convert::wall_time;
+use dagmar_proto::v1;
+
+use super::Screen;
+use super::metrics::format_value;
+use super::text::{escaped, padded, truncate, width};
+
+/// Longer values are truncated; `-o json` has them whole.
+const VALUE_WIDTH_MAX: usize = 24;
+/// A wider argument has a column only if it varies.
+const CONSTANT_WIDTH_MAX: usize = 16;
+
+const SPARKLINE_WIDTH: usize = 10;
+const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+/// One attempt of a step. Values are JSON.
+#[derive(Clone, Debug, Default)]
+pub struct MetricRow {
+    pub run: String,
+    pub step: String,
+    /// The step as a dot path with `*` for its items.
+    pub pattern: String,
+    pub attempt: u32,
+    status: v1::AttemptStatus,
+    /// The parameters of the run that differ between the selected runs.
+    parameters: BTreeMap<String, String>,
+    pub arguments: BTreeMap<String, String>,
+    pub metrics: BTreeMap<String, v1::Metric>,
+    pub error: String,
+}
+
+/// What tells the rows apart, besides their steps.
+#[derive(Clone, Copy, Debug)]
+pub struct Layout {
+    pub has_runs: bool,
+    pub has_attempts: bool,
+}
+
+impl MetricRow {
+    pub fn new(
+        run: &RunId,
+        parameters: &BTreeMap<String, String>,
+        attempt: v1::AttemptMetrics,
+    ) -> Self {
+        MetricRow {
+            run: run.to_string(),
+            pattern: wildcard_path(&to_dot_path(&attempt.step)),
+            status: attempt.status(),
+            step: attempt.step,
+            attempt: attempt.attempt,
+            parameters: parameters.clone(),
+            arguments: attempt.arguments_json.into_iter().collect(),
+            metrics: attempt.metrics.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            error: attempt.error,
+        }
+    }
+
+    /// The last value of a metric, or else an input.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.metrics.get(name).map(|metric| metric.last_json.as_str()).or_else(|| self.input(name))
+    }
+
+    fn input(&self, name: &str) -> Option<&str> {
+        self.arguments.get(name).or_else(|| self.parameters.get(name)).map(String::as_str)
+    }
+
+    fn is_item(&self) -> bool {
+        self.pattern.split('.').any(|part| part == "*")
+    }
+
+    fn step_label(&self, layout: Layout) -> String {
+        if layout.has_attempts && self.attempt > 0 {
+            return format!("{}:{}", self.step, self.attempt);
+        }
+        self.step.clone()
+    }
+
+    fn status_name(&self) -> &'static str {
+        match self.status {
+            v1::AttemptStatus::Running => "running",
+            v1::AttemptStatus::Succeeded => "succeeded",
+            v1::AttemptStatus::Failed => "failed",
+            v1::AttemptStatus::Cancelled => "cancelled",
+            v1::AttemptStatus::Lost => "lost",
+            v1::AttemptStatus::Unknown | v1::AttemptStatus::Unspecified => "unknown",
+        }
+    }
+}
+
+/// For a comparison of runs: gives the steps of a run outside of maps and loops one row, unless that
+/// would hide a value or a status.
+pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
+    let mut merged: Vec<MetricRow> = Vec::new();
+    for mut row in rows {
+        let fits = |other: &&mut MetricRow| {
+            let agrees = |(name, json)| other.arguments.get(name).is_none_or(|it| it == json);
+            !other.is_item()
+                && other.status == row.status
+                && row.arguments.iter().all(agrees)
+                && row.metrics.keys().all(|name| !other.metrics.contains_key(name))
+        };
+        let same_run = merged.iter_mut().rev().take_while(|it| !row.is_item() && it.run == row.run);
+        match same_run.filter(fits).last() {
+            Some(other) => {
+                other.step += &format!(", {}", row.step);
+                other.arguments.append(&mut row.arguments);
+                other.metrics.append(&mut row.metrics);
+            }
+            None => merged.push(row),
+        }
+    }
+    merged
+}
+
+pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String> {
+    let column = |header: &str, cell: &dyn Fn(&MetricRow) -> Option<String>| -> Vec<String> {
+        let cells = rows.iter().map(|row| cell(row).unwrap_or_default());
+        [escaped(header)].into_iter().chain(cells).collect()
+    };
+    let value = |json: &str| truncate(&format_value(json), VALUE_WIDTH_MAX);
+    let mut columns = Vec::new();
+    if layout.has_runs {
+        columns.push(column("RUN", &|row| Some(row.run.clone())));
+    }
+    columns.push(column("STEP", &|row| Some(escaped(&row.step_label(layout)))));
+    columns.push(column("STATUS", &|row| {
+        let is_done = row.status == v1::AttemptStatus::Succeeded;
+        Some(if is_done { "done" } else { row.status_name() }.to_owned())
+    }));
+    for name in input_names(rows) {
+        columns.push(column(name, &|row| row.input(name).map(value)));
+    }
+    for name in metric_names(rows) {
+        columns.push(column(name, &|row| row.metrics.get(name).map(|it| value(&it.last_json))));
+        columns.push(column("", &|row| {
+            let metric = row.metrics.get(name).filter(|metric| metric.count > 1)?;
+            let curve = sparkline(metric).filter(|_| screen.has_symbols);
+            Some(curve.unwrap_or_else(|| format!("(of {})", metric.count)))
+        }));
+    }
+    let mut lines = vec![String::new(); rows.len() + 1];
+    for cells in columns {
+        let Some(widest @ 1..) = cells.iter().map(|cell| width(cell)).max() else { continue };
+        for (line, cell) in lines.iter_mut().zip(cells) {
+            line.push_str(&padded(&cell, widest + 2));
+        }
+    }
+    lines.iter().map(|line| line.trim_end().to_owned()).collect()
+}
+
+/// The parameters that differ, and the arguments that vary or are small.
+fn input_names(rows: &[MetricRow]) -> BTreeSet<&String> {
+    let mut names: BTreeSet<&String> = rows.iter().flat_map(|row| row.parameters.keys()).collect();
+    let mut first = BTreeMap::new();
+    for (name, json) in rows.iter().flat_map(|row| &row.arguments) {
+        let is_known = names.contains(name);
+        let varies = *first.entry(name).or_insert(json) != json;
+        if !is_known && (varies || width(&format_value(json)) <= CONSTANT_WIDTH_MAX) {
+            names.insert(name);
+        }
+    }
+    names
+}
+
+fn metric_names(rows: &[MetricRow]) -> BTreeSet<&String> {
+    rows.iter().flat_map(|row| row.metrics.keys()).collect()
+}
+
+fn finite(point: &v1::MetricPoint) -> Option<f64> {
+    step_metrics::number(&point.value_json).filter(|number| number.is_finite())
+}
+
+/// The shape of a series, from its lowest to its highest part. A part without numbers is a dot.
+fn sparkline(metric: &v1::Metric) -> Option<String> {
+    let length = metric.points.len().min(SPARKLINE_WIDTH);
+    let total = u128::from(metric.points.last()?.index) + 1;
+    let mut parts = vec![(0.0, 0_u32); length];
+    for point in &metric.points {
+        let at = (u128::from(point.index) * length as u128 / total) as usize;
+        if let (Some((sum, count)), Some(number)) = (parts.get_mut(at), finite(point)) {
+            (*sum, *count) = (*sum + number, *count + 1);
+        }
+    }
+    let mean = |(sum, count): (f64, u32)| (count > 0).then(|| sum / f64::from(count));
+    let means: Vec<Option<f64>> = parts.into_iter().map(mean).collect();
+    let low = means.iter().flatten().copied().reduce(f64::min)?;
+    let high = means.iter().flatten().copied().reduce(f64::max)?;
+    let top = (SPARKLINE_LEVELS.len() - 1) as f64;
+    // A flat series gives NaN, which converts to 0.
+    let level = |mean: f64| ((mean - low) / (high - low) * top).round().clamp(0.0, top) as usize;
+    let bar = |mean: Option<f64>| mean.map_or('·', |mean| SPARKLINE_LEVELS[level(mean)]);
+    (length > 1).then(|| means.into_iter().map(bar).collect())
+}
+
+pub fn write_json(
+    out: impl Write,
+    rows: &[MetricRow],
+    layout: Layout,
+    has_series: bool,
+) -> io::Result<()> {
+    let mut json = JsonWriter::new(out);
+    json.begin_array()?;
+    for row in rows {
+        json.begin_object()?;
+        json.text_field("run", &row.run)?;
+        json.text_field("step", &row.step)?;
+        json.field("attempt", row.attempt)?;
+        json.text_field("status", row.status_name())?;
+        if layout.has_runs {
+            write_values(&mut json, "parameters", row.parameters.iter())?;
+        }
+        write_values(&mut json, "arguments", row.arguments.iter())?;
+        write_values(&mut json, "metrics", row.metrics.iter().map(|it| (it.0, &it.1.last_json)))?;
+        if has_series {
+            json.object_field("series")?;
+            for (name, metric) in &row.metrics {
+                json.array_field(name)?;
+                metric.points.iter().try_for_each(|point| json.raw(point_json(point)))?;
+                json.end_array()?;
+            }
+            json.end_object()?;
+        }
+        json.end_object()?;
+    }
+    json.end_array()?;
+    json.finish().map(drop)
+}
+
+fn write_values<'a>(
+    json: &mut JsonWriter<impl Write>,
+    key: &str,
+    mut values: impl Iterator<Item = (&'a String, &'a String)>,
+) -> io::Result<()> {
+    json.object_field(key)?;
+    values.try_for_each(|(name, value)| json.field(name, value))?;
+    json.end_object()
+}
+
+/// One line, since there may be millions.
+fn point_json(point: &v1::MetricPoint) -> String {
+    let step = point.step.map_or_else(|| "null".to_owned(), |step| step.to_string());
+    let time = point.time.as_ref().map(wall_time).unwrap_or_default().rfc3339();
+    format!("{{\"step\": {step}, \"time\": \"{time}\", \"value\": {}}}", point.value_json)
+}
+
+/// A panel for each metric with numbers, and in it a curve for each row.
+pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
+    let mut rows_of_run = BTreeMap::<&str, usize>::new();
+    rows.iter().for_each(|row| *rows_of_run.entry(&row.run).or_default() += 1);
+    let label = |row: &MetricRow| match (layout.has_runs, rows_of_run[row.run.as_str()]) {
+        (true, 1) => row.run.clone(),
+        (true, _) => format!("{}/{}", row.run, row.step_label(layout)),
+        (false, _) => row.step_label(layout),
+    };
+    let point = |point: &v1::MetricPoint| {
+        Some((point.step.map_or(point.index as f64, |step| step as f64), finite(point)?))
+    };
+    let panel = |name: &String| {
+        let curves = rows.iter().filter_map(|row| {
+            let points: Vec<_> = row.metrics.get(name)?.points.iter().filter_map(point).collect();
+            (!points.is_empty()).then(|| (label(row), points))
+        });
+        let curves: Vec<_> = curves.collect();
+        (!curves.is_empty()).then(|| MetricPanel { title: name.clone(), curves })
+    };
+    metric_names(rows).into_iter().filter_map(panel).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(step: &str, arguments: &[(&str, &str)], name: &str, values: &[&str]) -> MetricRow {
+        let point = |(index, json): (u64, &&str)| v1::MetricPoint {
+            index,
+            value_json: (*json).to_owned(),
+            ..v1::MetricPoint::default()
+        };
+        let metric = v1::Metric {
+            name: name.to_owned(),
+            last_json: (*values.last().unwrap()).to_owned(),
+            count: values.len() as u64,
+            points: (0..).zip(values).map(point).collect(),
+        };
+        let attempt = v1::AttemptMetrics {
+            step: step.to_owned(),
+            status: v1::AttemptStatus::Succeeded.into(),
+            arguments_json: arguments.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect(),
+            metrics: vec![metric],
+            ..v1::AttemptMetrics::default()
+        };
+        MetricRow::new(&RunId::new("r"), &BTreeMap::new(), attempt)
+    }
+
+    #[test]
+    fn each_row_has_its_own_curve_and_the_arguments_that_matter() {
+        let long = ("data", "\"a long text that is the same\"");
+        let rows = [
+            row("f[0].f", &[("C", "1"), ("k", "3"), long], "loss", &["7", "3", "0.1234567891"]),
+            row("f[1].f", &[("C", "10"), ("k", "3"), long], "loss", &["1", "8", "\"NaN\""]),
+        ];
+        let layout = Layout { has_runs: false, has_attempts: false };
+        let expected = [
+            "STEP    STATUS  C   k  loss",
+            "f[0].f  done    1   3  0.123457  █▄▁",
+            "f[1].f  done    10  3  NaN       ▁█·",
+        ];
+        assert_eq!(table(&rows, layout, &Screen::plain()), expected);
+    }
+
+    #[test]
+    fn steps_share_a_row_unless_they_are_items_or_have_the_same_metric() {
+        let steps =
+            [("a", "loss"), ("m[0].b", "x"), ("m[1].b", "y"), ("c", "score"), ("d", "loss")];
+        let merged = merge_steps(steps.map(|(step, name)| row(step, &[], name, &["1"])).into());
+        let steps: Vec<&str> = merged.iter().map(|row| row.step.as_str()).collect();
+        assert_eq!(steps, ["a, c", "m[0].b", "m[1].b", "d"]);
+    }
+}

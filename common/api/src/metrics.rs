@@ -1,0 +1,31 @@
+//! The response to a request for metrics.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::error::Error;
+use dagmar_proto::v1;
+
+pub type MetricPages = Box<dyn Iterator<Item = Result<v1::GetMetricsResponse, Error>> + Send>;
+
+/// Reads all pages, and joins the parts of each attempt.
+pub fn collect_metrics(pages: MetricPages) -> Result<v1::GetMetricsResponse, Error> {
+    let mut whole = v1::GetMetricsResponse::default();
+    let mut earlier = BTreeMap::<String, Vec<v1::MetricPoint>>::new();
+    for page in pages {
+        let page = page?;
+        whole.parameters_json.extend(page.parameters_json);
+        for mut attempt in page.attempts {
+            for metric in &mut attempt.metrics {
+                let points = earlier.entry(metric.name.clone()).or_default();
+                points.append(&mut metric.points);
+                if !attempt.has_more {
+                    metric.points = std::mem::take(points);
+                }
+            }
+            if !attempt.has_more {
+                whole.attempts.push(attempt);
+            }
+        }
+    }
+    Ok(whole)
+}

@@ -1,0 +1,170 @@
+//! What an attempt was given, for the row of its metrics: its `with`, and the items around it.
+
+use std::collections::{BTreeMap, HashMap};
+
+use dagmar_common::graph::{Graph, MapItems, StepArgument, Task, is_inside};
+use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
+use dagmar_common::map_items::with_names;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::display::format_bytes;
+use dagmar_common::record::{AttemptRecord, FrameRecord, RunRecord};
+use dagmar_common::value::Value;
+use serde_json::Value as Json;
+
+/// Keys of the objects that stand for something else. See the Python SDK's `runtime/values.py`.
+const OBJECT_KEY: &str = "dagmar_object";
+const EXPRESSION_KEY: &str = "dagmar_expression";
+const LARGE_VALUE_KEY: &str = "dagmar_value";
+
+/// Finds the stored value of an entry of `with`.
+type Lookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
+
+pub(super) struct Arguments<'a> {
+    graph: &'a Graph,
+    record: &'a RunRecord,
+    /// The frames around the current entry of the run log, outermost first.
+    frames: Vec<FrameRecord>,
+    /// By the wildcard path of a step: for each composite around it, its items if it is a map.
+    maps: HashMap<String, Vec<Option<&'a MapItems>>>,
+}
+
+impl<'a> Arguments<'a> {
+    pub fn new(graph: &'a Graph, record: &'a RunRecord) -> Self {
+        Arguments { graph, record, frames: Vec::new(), maps: HashMap::new() }
+    }
+
+    /// Must be called with every frame of the run log, in order.
+    pub fn enter(&mut self, frame: FrameRecord) {
+        self.frames.retain(|outer| is_inside(&frame.path, &outer.path));
+        self.frames.push(frame);
+    }
+
+    /// The arguments of an attempt of the current step, as JSON.
+    pub fn of(
+        &mut self,
+        path: &str,
+        task: &Task,
+        attempt: Option<&AttemptRecord>,
+    ) -> BTreeMap<String, String> {
+        let mut values = self.items(path);
+        // The run log leaves out what the graph, the items and the run's parameters have.
+        let lookup = |name: &str| {
+            let recorded = attempt.and_then(|attempt| attempt.parameter(name)).cloned();
+            recorded.or_else(|| match task.argument(name)? {
+                StepArgument::Value { value, .. } => Some(value.clone()),
+                StepArgument::Parameter { from, .. } => values.get(from).cloned().or_else(|| {
+                    let mut initial = self.record.initial_parameters.iter();
+                    initial.find(|(name, _)| **name == **from).map(|(_, value)| value.clone())
+                }),
+            })
+        };
+        let with = || task.arguments.iter().flatten();
+        let named = with().map(StepArgument::name).filter(|name| !name.starts_with('_'));
+        let named: Vec<_> = named
+            .filter_map(|name| Some((name.to_owned(), display(&lookup(name)?, &lookup))))
+            .collect();
+        // An item that is an argument appears under the argument's name.
+        values.retain(|name, _| {
+            let is_argument = |it: &StepArgument| it.source() == Some(name.as_str());
+            !name.starts_with('_')
+                && !with().any(|it| is_argument(it) && !it.name().starts_with('_'))
+        });
+        values.into_iter().map(|(name, item)| (name, for_display(&item))).chain(named).collect()
+    }
+
+    /// The items of the maps around a step. The run log has only their labels.
+    fn items(&mut self, path: &str) -> BTreeMap<String, Value> {
+        let graph = self.graph;
+        let maps = self.maps.entry(wildcard_path(path)).or_insert_with(|| {
+            graph.composites_around(path).into_iter().map(|composite| composite.items()).collect()
+        });
+        let mut items = BTreeMap::new();
+        let frames = self.frames.iter().filter(|frame| is_inside(path, &frame.path));
+        for (frame, map) in frames.zip(maps.iter()) {
+            // The frame of a reducer has no number.
+            let is_item = frame.path.ends_with(|last: char| last.is_ascii_digit());
+            let Some(map) = map.filter(|_| is_item) else { continue };
+            let item = Value::infer(&frame.label);
+            for (name, json) in map.bindings(item.raw_json()) {
+                items.extend(Value::parse(json).map(|value| (name.to_owned(), value)));
+            }
+        }
+        items
+    }
+}
+
+/// The JSON of a value as people see it.
+pub(super) fn for_display(value: &Value) -> String {
+    display(value, &|_| None)
+}
+
+fn display(value: &Value, lookup: Lookup<'_>) -> String {
+    let json = if value.raw_json().contains("\"dagmar_") {
+        view(with_names(value).to_json(), lookup).to_string()
+    } else {
+        value.raw_json().to_owned()
+    };
+    if json.len() <= REPEATED_VALUE_BYTES_MAX { json } else { size(json.len() as u64).to_string() }
+}
+
+fn size(bytes: u64) -> Json {
+    format!("<{}>", format_bytes(bytes)).into()
+}
+
+fn view(json: Json, lookup: Lookup<'_>) -> Json {
+    let mut fields = match json {
+        Json::Array(items) => return items.into_iter().map(|item| view(item, lookup)).collect(),
+        Json::Object(fields) => fields,
+        scalar => return scalar,
+    };
+    if let Some(object) = fields.remove(OBJECT_KEY) {
+        return object;
+    }
+    if fields.contains_key(LARGE_VALUE_KEY)
+        && let Some(bytes) = fields.get("bytes").and_then(Json::as_u64)
+    {
+        return size(bytes);
+    }
+    if let Some(Json::String(operation)) = fields.remove(EXPRESSION_KEY) {
+        let operands = view(fields.remove("of").unwrap_or_default(), lookup);
+        return evaluate(&operation, operands, lookup).unwrap_or_else(|| "<computed>".into());
+    }
+    fields.into_iter().map(|(name, value)| (name, view(value, lookup))).collect()
+}
+
+/// The value of an expression that only selects parts of other values. Any other needs Python.
+fn evaluate(operation: &str, operands: Json, lookup: Lookup<'_>) -> Option<Json> {
+    match (operation, operands.as_array()?.as_slice()) {
+        // Without a lookup in turn, since an expression can name itself.
+        ("parameter", [Json::String(name)]) => {
+            Some(view(with_names(&lookup(name)?).to_json(), &|_| None))
+        }
+        ("getattr" | "getitem", [value, Json::String(key)]) => value.get(key).cloned(),
+        ("getitem", [value, index]) => value.get(usize::try_from(index.as_u64()?).ok()?).cloned(),
+        ("tuple", _) => Some(operands),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn encoded_values_are_shown_as_their_views() {
+        let best = json!({ "dagmar_object": { "score": 0.5 }, "pickle": "gAQ=" });
+        let lookup = |name: &str| (name == "_best").then(|| Value::from_json(&best));
+        let shown = |json: Json| display(&Value::from_json(&json), &lookup);
+        let expression = |operation: &str, of: Json| json!({ EXPRESSION_KEY: operation, "of": of });
+        let parameter = expression("parameter", json!(["_best"]));
+        assert_eq!(shown(json!([best])), r#"[{"score":0.5}]"#);
+        assert_eq!(shown(expression("getattr", json!([parameter, "score"]))), "0.5");
+        assert_eq!(shown(expression("add", json!([parameter, 1]))), r#""<computed>""#);
+        let file =
+            json!({ "dagmar_data": "file", "name": "a.csv", "sha256": "0".repeat(64), "size": 1 });
+        assert_eq!(shown(file), r#""a.csv""#);
+        assert_eq!(shown(json!("x".repeat(5_000))), r#""<5.0 kB>""#);
+    }
+}

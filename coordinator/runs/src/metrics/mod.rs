@@ -1,0 +1,217 @@
+//! The metrics of a run: a row for each attempt, with its arguments (decision 0072).
+//!
+//! Last values come from the run log where it has them. Logs are read only for series, and for
+//! attempts without a summary.
+
+mod arguments;
+mod series;
+
+use std::collections::BTreeMap;
+use std::iter::Peekable;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Sender, bounded};
+use dagmar_api::{MetricPages, RunLog, StepFilter};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::is_inside;
+use dagmar_common::record::display::describe_references;
+use dagmar_common::record::watch::LogText;
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
+use dagmar_common::step_metrics::{self, MetricSource, MetricValue};
+use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::spawn_thread;
+use dagmar_proto::convert::{attempt_status_to_wire, wall_time};
+use dagmar_proto::v1;
+
+use self::arguments::Arguments;
+use self::series::Series;
+use crate::logs::{LogReader, read_attempt};
+use crate::steps::TaskIndex;
+
+/// A page is sent when it has about this many bytes, or after this time.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_DELAY: Duration = Duration::from_secs(1);
+/// The size of a row, a metric or a point, besides its texts.
+const ENTRY_BYTES: usize = 32;
+/// Pages that wait for a slow reader before the reading thread blocks.
+const PAGES_MAX: usize = 2;
+
+type Page = Result<v1::GetMetricsResponse, Error>;
+
+/// Reads the metrics on a thread that ends when the iterator is dropped.
+pub fn stream(
+    run_log: RunLog,
+    logs: Arc<dyn LogReader>,
+    request: &v1::GetMetricsRequest,
+) -> Result<MetricPages, Error> {
+    let path = Some(parse_step_path(&request.path)?).filter(|path| !path.is_empty());
+    let (request, (sender, receiver)) = (request.clone(), bounded(PAGES_MAX));
+    spawn_thread("metrics", move || {
+        let (page, since) = (v1::GetMetricsResponse::default(), Instant::now());
+        let mut pages = Pages { sender, page, bytes: 0, since };
+        let read = isolated(|| send_rows(run_log, &*logs, &request, path.as_deref(), &mut pages));
+        // The reader may have gone away.
+        let _ = pages.sender.send(read.map(|()| pages.page));
+    })?;
+    Ok(Box::new(receiver.into_iter()))
+}
+
+fn send_rows(
+    run_log: RunLog,
+    logs: &dyn LogReader,
+    request: &v1::GetMetricsRequest,
+    path: Option<&str>,
+    pages: &mut Pages,
+) -> Result<(), Error> {
+    let graph = run_log.decode_graph()?;
+    let RunLog { record, entries, .. } = run_log;
+    for (name, value) in record.initial_parameters.iter().filter(|it| !it.0.starts_with('_')) {
+        let json = arguments::for_display(&describe_references(value));
+        pages.page.parameters_json.insert(name.to_string(), json);
+    }
+    let (tasks, mut arguments) = (TaskIndex::new(&graph), Arguments::new(&graph, &record));
+    let mut visit = |entry| {
+        let node = match entry {
+            RunLogEntry::Node(node) if path.is_none_or(|path| is_inside(&node.path, path)) => node,
+            RunLogEntry::Frame(frame) => {
+                arguments.enter(frame);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        let Some(task) = tasks.get(&node.path) else { return Ok(()) };
+        for source in selected_sources(&node, request) {
+            let mut row = read_row(&node, &source, logs, request, pages)?;
+            if request.include_empty || !row.metrics.is_empty() || !row.error.is_empty() {
+                row.arguments_json.extend(arguments.of(&node.path, task, source.attempt));
+                pages.push(row);
+            }
+            pages.send_if_due()?;
+        }
+        Ok(())
+    };
+    let attempt = (request.attempt > 0).then_some(request.attempt);
+    let mut filter = StepFilter::new(path.map(str::to_owned), attempt);
+    for entry in entries {
+        unfold::<Error>(entry?, &mut |entry| {
+            // The filter only checks that the step exists, since it would drop other attempts.
+            if path.is_some() {
+                filter.apply(entry.clone(), &mut |_| Ok::<(), Error>(()))?;
+            }
+            visit(entry)
+        })?;
+    }
+    filter.check_found(&record.run_id)
+}
+
+fn selected_sources<'a>(
+    node: &'a NodeRecord,
+    request: &v1::GetMetricsRequest,
+) -> Vec<MetricSource<'a>> {
+    let mut sources = MetricSource::all_of(node);
+    if request.attempt > 0 {
+        sources.retain(|source| source.attempt.is_some_and(|it| it.number == request.attempt));
+    }
+    if request.all_attempts { sources } else { Vec::from_iter(sources.pop()) }
+}
+
+/// Returns the row of an attempt, after sending the points that do not fit into it.
+fn read_row(
+    node: &NodeRecord,
+    source: &MetricSource<'_>,
+    logs: &dyn LogReader,
+    request: &v1::GetMetricsRequest,
+    pages: &mut Pages,
+) -> Result<v1::AttemptMetrics, Error> {
+    let status = source.attempt.map_or(AttemptStatus::Succeeded, |attempt| attempt.status);
+    let mut row = v1::AttemptMetrics {
+        step: format_step_path(&node.path),
+        attempt: source.attempt.map_or(0, |attempt| attempt.number),
+        status: attempt_status_to_wire(status),
+        ..v1::AttemptMetrics::default()
+    };
+    let mut all = BTreeMap::<String, Series>::new();
+    if request.include_series || source.summary.as_ref().is_none_or(|it| it.is_partial) {
+        let (mut bytes, mut sent) = (0, Ok(()));
+        let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+            read_attempt(logs, attempt, visit)
+        };
+        let read = source.for_each_value(&read_log, &mut |value| {
+            let series = step_metrics::entry(&mut all, value.name);
+            series.set_last(value.json, value.index + 1);
+            if !request.include_series || sent.is_err() {
+                return;
+            }
+            series.push(value, request.max_points);
+            bytes += ENTRY_BYTES + value.json.len();
+            if request.max_points == 0 && bytes >= PAGE_BYTES {
+                let metrics = all.iter_mut().map(|(name, it)| it.take(name, 0)).collect();
+                pages.push(v1::AttemptMetrics { metrics, has_more: true, ..row.clone() });
+                (bytes, sent) = (0, pages.send_if_due());
+            }
+        });
+        sent?;
+        row.error = read.err().map(|error| error.message).unwrap_or_default();
+    }
+    // The summary also knows what a full or damaged log lacks.
+    for (name, last) in source.summary.iter().flat_map(|summary| &summary.metrics) {
+        step_metrics::entry(&mut all, name).set_last(&last.json, last.count);
+    }
+    row.metrics = all.iter_mut().map(|(name, it)| it.take(name, request.max_points)).collect();
+    Ok(row)
+}
+
+/// The page that is being filled.
+struct Pages {
+    sender: Sender<Page>,
+    page: v1::GetMetricsResponse,
+    bytes: usize,
+    since: Instant,
+}
+
+impl Pages {
+    fn push(&mut self, row: v1::AttemptMetrics) {
+        let points = row.metrics.iter().flat_map(|metric| &metric.points);
+        let texts = points.map(|point| &point.value_json).chain(row.arguments_json.values());
+        let texts = texts.chain(row.metrics.iter().map(|it| &it.last_json)).chain([&row.step]);
+        self.bytes += texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>();
+        self.page.attempts.push(row);
+    }
+
+    /// Even an empty page tells a client that the request is still being served.
+    fn send_if_due(&mut self) -> Result<(), Error> {
+        if self.bytes < PAGE_BYTES && self.since.elapsed() < PAGE_DELAY {
+            return Ok(());
+        }
+        let sent = self.sender.send(Ok(std::mem::take(&mut self.page)));
+        (self.bytes, self.since) = (0, Instant::now());
+        sent.map_err(|_| Error::new(Code::Interrupted, "the client has disconnected"))
+    }
+}
+
+/// The whole series of a run, for a reader that asks for its steps in the order of the run log.
+pub(crate) struct SeriesCursor(Peekable<Box<dyn Iterator<Item = v1::AttemptMetrics>>>);
+
+impl SeriesCursor {
+    /// After an error the remaining steps have no values.
+    pub fn new(pages: Result<MetricPages, Error>) -> Self {
+        let pages = pages.into_iter().flatten().map_while(Result::ok);
+        let rows: Box<dyn Iterator<Item = _>> = Box::new(pages.flat_map(|page| page.attempts));
+        SeriesCursor(rows.peekable())
+    }
+
+    pub fn visit(&mut self, path: &str, visit: &mut dyn FnMut(MetricValue<'_>)) {
+        let step = format_step_path(path);
+        while self.0.next_if(|row| row.step != step).is_some() {}
+        while let Some(row) = self.0.next_if(|row| row.step == step) {
+            for v1::Metric { name, points, .. } in &row.metrics {
+                for v1::MetricPoint { step, time, value_json: json, index } in points {
+                    let time = time.as_ref().map(wall_time).unwrap_or_default();
+                    visit(MetricValue { name, json, step: *step, time, index: *index });
+                }
+            }
+        }
+    }
+}

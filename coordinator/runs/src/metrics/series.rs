@@ -1,0 +1,112 @@
+//! The values of one metric, downsampled as they arrive.
+
+use dagmar_common::step_metrics::{self, MetricValue};
+use dagmar_proto::convert::timestamp;
+use dagmar_proto::v1;
+
+/// The first and the last point, and those that one interval keeps.
+const POINTS_MIN: usize = 5;
+
+#[derive(Default)]
+pub(super) struct Series {
+    last_json: String,
+    count: u64,
+    points: Vec<v1::MetricPoint>,
+    /// Downsampling divides the series into intervals of two to this power points.
+    interval_bits: u32,
+}
+
+impl Series {
+    pub fn set_last(&mut self, json: &str, count: u64) {
+        json.clone_into(&mut self.last_json);
+        self.count = count;
+    }
+
+    /// Adds a point. Unless `max_points` is 0, no more than twice as many are held.
+    pub fn push(&mut self, value: MetricValue<'_>, max_points: u32) {
+        let MetricValue { json, step, time, index, .. } = value;
+        let (time, value_json) = (Some(timestamp(time)), json.to_owned());
+        self.points.push(v1::MetricPoint { step, time, value_json, index });
+        if self.points.len() / 2 >= limit(max_points) {
+            self.downsample(limit(max_points));
+        }
+    }
+
+    /// The metric with the points that were added since the last call.
+    pub fn take(&mut self, name: &str, max_points: u32) -> v1::Metric {
+        self.downsample(limit(max_points));
+        let (last_json, points) = (self.last_json.clone(), std::mem::take(&mut self.points));
+        v1::Metric { name: name.to_owned(), last_json, count: self.count, points }
+    }
+
+    fn downsample(&mut self, limit: usize) {
+        while self.points.len() > limit {
+            let (bits, mut keep) = (self.interval_bits, Vec::with_capacity(self.points.len()));
+            for interval in self.points.chunk_by(|a, b| a.index >> bits == b.index >> bits) {
+                let notable = notable_points(interval);
+                keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
+            }
+            let last = keep.len() - 1;
+            (keep[0], keep[last]) = (true, true);
+            let mut keep = keep.into_iter();
+            self.points.retain(|_| keep.next() == Some(true));
+            self.interval_bits += u32::from(self.points.len() > limit);
+        }
+    }
+}
+
+fn limit(max_points: u32) -> usize {
+    if max_points == 0 { usize::MAX } else { POINTS_MIN.max(max_points as usize) }
+}
+
+/// The positions of the minimum, of the maximum, and of the first value that is no finite number.
+fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
+    let (mut low, mut high, mut other) = (None::<(usize, f64)>, None::<(usize, f64)>, None);
+    for (at, point) in points.iter().enumerate() {
+        let Some(number) = step_metrics::number(&point.value_json).filter(|it| it.is_finite())
+        else {
+            other = other.or(Some(at));
+            continue;
+        };
+        low = low.filter(|(_, low)| *low <= number).or(Some((at, number)));
+        high = high.filter(|(_, high)| *high >= number).or(Some((at, number)));
+    }
+    [low.map(|(at, _)| at), high.map(|(at, _)| at), other]
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::time::WallTime;
+
+    use super::*;
+
+    fn kept(count: u64, max_points: u32) -> Vec<u64> {
+        let mut series = Series::default();
+        for index in 0..count {
+            let json = match index {
+                1_234 => "1e9".to_owned(),
+                1_235 => "\"NaN\"".to_owned(),
+                7_777 => "-5".to_owned(),
+                _ => (index % 7).to_string(),
+            };
+            let value =
+                MetricValue { name: "m", json: &json, step: None, time: WallTime(0), index };
+            series.push(value, max_points);
+            assert!(series.points.len() / 2 <= limit(max_points));
+        }
+        series.take("m", max_points).points.iter().map(|point| point.index).collect()
+    }
+
+    #[test]
+    fn downsampling_keeps_both_ends_the_extremes_and_nan() {
+        assert_eq!(kept(10_000, 1), [0, 1_234, 1_235, 7_777, 9_999]);
+        let indices = kept(10_000, 100);
+        assert!((40..=100).contains(&indices.len()) && indices.is_sorted(), "{indices:?}");
+        assert!([0, 1_234, 1_235, 7_777, 9_999].iter().all(|index| indices.contains(index)));
+    }
+
+    #[test]
+    fn a_series_within_the_limit_is_whole() {
+        assert_eq!((kept(100, 100).len(), kept(3_000, 0).len()), (100, 3_000));
+    }
+}
