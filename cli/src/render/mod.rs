@@ -14,6 +14,7 @@ pub mod html_report;
 pub mod lineage;
 pub mod live_writer;
 mod map_items;
+pub mod metric_rows;
 pub mod metrics;
 pub mod pipeline_help;
 pub mod plan;

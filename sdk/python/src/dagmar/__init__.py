@@ -6,6 +6,7 @@ classes are imported lazily.
 
 from typing import TYPE_CHECKING
 
+from dagmar.runtime.metrics import log
 from dagmar.runtime.step_api import (
     NotFound,
     end_interactive_session,
@@ -164,6 +165,7 @@ __all__ = [
     "get_tag",
     "grid",
     "json",
+    "log",
     "loop",
     "metric",
     "notebook",
