@@ -155,6 +155,13 @@ pub const ENVIRONMENT_VALUE_BYTES_MAX: usize = 96 << 10;
 pub const EXPORTS_BYTES_MAX: usize = 16 << 20;
 /// All parameters in the environment together.
 pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
+
+/// The arguments of a call in a resident process that are sent with it. Larger ones get a file.
+pub const INLINE_ARGUMENTS_BYTES_MAX: usize = 32 << 10;
+
+/// The functions for which a worker keeps idle resident processes. Beyond that, those of the least
+/// recently used function exit.
+pub const IDLE_RESIDENT_GROUPS_MAX: usize = 8;
 /// Output kept from the start of each stream of an attempt. If there is more, about the last
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;

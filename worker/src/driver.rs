@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -19,9 +19,12 @@ use dagmar_worker_core::{
 use rustix::io::Errno;
 
 use crate::eviction::Eviction;
-use crate::executor::process::{ExecutorConfig, TrialRunner};
+use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
+use crate::executor::residents::{Assignment, Residents};
 use crate::executor::{TrialReport, spawn_failure_outcome};
-use crate::stages::{ExecutorLink, StagedTrial, Stages, error_text, is_staging_failure};
+use crate::stages::{
+    ExecutorLink, StagedTrial, Stages, ended_trial, error_text, is_staging_failure,
+};
 use crate::trial_records::{OpenTrial, RecordedTrial};
 
 /// The delay before restarting a supervisor that exited during startup.
@@ -97,6 +100,8 @@ impl WorkerDriver {
         config.secret_caches = stages.secret_caches();
         config.read_large_value = stages.large_value_reader();
         config.attempts = Some(stages.attempts());
+        let residents = Residents::new(identity.cpu_millis, identity.resources.clone());
+        config.residents = Arc::new(Mutex::new(residents));
         stages.set_environment(config.secret_variables());
         let (sender, reports) = unbounded();
         let report_sender = ReportSender { reports: sender, wake: Arc::new(wake) };
@@ -233,35 +238,69 @@ impl WorkerDriver {
             self.inputs.iter().for_each(|input| locks.observe(input));
         }
         self.inputs.iter_mut().try_for_each(|input| self.stages.observe(input))?;
+        let ended = self.inputs.iter().filter_map(ended_trial);
+        let next = ended.filter_map(|fence| self.runner.end_resident_trial(fence, &self.stages));
+        for assignment in next.collect::<Vec<_>>() {
+            self.begin_in_resident(assignment)?;
+        }
         self.agent.turn(now, &mut self.inputs, &mut self.outputs);
-        for output in self.outputs.drain(..) {
+        let mut outputs = std::mem::take(&mut self.outputs);
+        for output in outputs.drain(..) {
             match output {
                 AgentOutput::Send { stream, message } => {
                     out.push(DriverOutput::Message { stream, message });
                 }
                 AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
-                AgentOutput::Run(start) if self.stages.needs_preparation(&start) => {
-                    self.stages.prepare(start)?;
+                AgentOutput::Run(start) => match self.runner.admit(start, &self.stages) {
+                    Admitted::Fresh(start) => self.begin(start)?,
+                    Admitted::Resident(assignment) => self.begin_in_resident(assignment)?,
+                    Admitted::Waiting => {}
+                },
+                AgentOutput::Stop { fence, .. } if self.runner.withdraw(fence) => {
+                    self.inputs.push(AgentInput::ProcessNotStarted { fence });
                 }
-                AgentOutput::Run(start) => self.requests.starts.push(start),
                 AgentOutput::Stop { fence, reason } => match (self.stages.abandon(fence), reason) {
                     (Some(input), _) => self.inputs.push(input),
                     (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
                     (None, StopCause::NotLeased) => self.requests.kills.push(fence),
                 },
-                AgentOutput::Recall(fences) => {
-                    let cancelled =
-                        fences.iter().filter_map(|it| self.stages.cancel_preparation(*it));
-                    self.inputs.extend(cancelled);
-                    self.runner.recall(&fences);
-                }
+                AgentOutput::Recall(fences) => self.recall(&fences),
                 AgentOutput::ExclusiveDeadline(at) => self.runner.set_deadline(at),
                 AgentOutput::Forget(fences) => self.runner.acknowledge(&fences),
                 AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
             }
         }
+        self.outputs = outputs;
         self.dispatch_requests(out);
         Ok(())
+    }
+
+    fn begin(&mut self, start: StartTrial) -> io::Result<()> {
+        if self.stages.needs_preparation(&start) {
+            return self.stages.prepare(start);
+        }
+        self.requests.starts.push(start);
+        Ok(())
+    }
+
+    fn begin_in_resident(&mut self, (start, files): Assignment) -> io::Result<()> {
+        self.stages.assign_resident(&start, &files);
+        let Some(workspace) = self.stages.ready_workspace(&start) else { return self.begin(start) };
+        self.runner.assign_workspace(start.fence, workspace);
+        self.requests.starts.push(start);
+        Ok(())
+    }
+
+    fn recall(&mut self, fences: &[Fence]) {
+        for &fence in fences {
+            if self.runner.withdraw(fence) {
+                self.inputs.push(AgentInput::ProcessNotStarted { fence });
+            } else if !self.stages.has_resident_directory(fence) {
+                // A trial that has such a directory starts next, and giving it up would end the process.
+                self.inputs.extend(self.stages.cancel_preparation(fence));
+            }
+        }
+        self.runner.recall(fences);
     }
 
     pub fn wakes_at(&self) -> Option<BootTime> {

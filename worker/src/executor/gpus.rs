@@ -1,4 +1,4 @@
-//! The GPUs of this worker: each belongs to one trial at a time.
+//! The GPUs of this worker: each belongs to one trial or one resident process at a time.
 
 use std::collections::BTreeMap;
 
@@ -22,19 +22,21 @@ pub struct GpuOffer {
 pub(super) struct GpuAllocator {
     offered: GpuOffer,
     holders: BTreeMap<Fence, Vec<String>>,
+    /// The GPUs that resident processes keep between their trials, by pool.
+    pools: BTreeMap<u64, Vec<String>>,
 }
 
 impl GpuAllocator {
     pub fn new(offered: GpuOffer) -> Self {
-        GpuAllocator { offered, holders: BTreeMap::new() }
+        GpuAllocator { offered, ..GpuAllocator::default() }
     }
 
     /// Allocates the GPUs that a task requests. Returns false if too few are free: a stopping
     /// process may hold one slightly longer than its lease.
     pub fn allocate(&mut self, fence: Fence, task: &Task) -> bool {
         let count = usize::try_from(amount_of(&task.placement.amounts, GPUS)).unwrap_or(usize::MAX);
-        let is_allocated =
-            |name: &&String| self.holders.values().flatten().any(|held| held == *name);
+        let held = || self.holders.values().chain(self.pools.values()).flatten();
+        let is_allocated = |name: &&String| held().any(|held| held == *name);
         let free = self.offered.names.iter().filter(|name| !is_allocated(name));
         let names: Vec<String> = free.take(count).cloned().collect();
         let is_enough = names.len() == count;
@@ -42,6 +44,23 @@ impl GpuAllocator {
             self.holders.insert(fence, names);
         }
         is_enough
+    }
+
+    /// The same for a trial in a resident process, whose trials all get the same GPUs.
+    pub fn allocate_in_pool(&mut self, fence: Fence, task: &Task, pool: u64) -> bool {
+        if let Some(names) = self.pools.get(&pool) {
+            self.restore(fence, names.clone());
+            return true;
+        }
+        let is_enough = self.allocate(fence, task);
+        if is_enough {
+            self.pools.insert(pool, self.allocated_to(fence).to_vec());
+        }
+        is_enough
+    }
+
+    pub fn release_pool(&mut self, pool: u64) {
+        self.pools.remove(&pool);
     }
 
     /// Records the GPUs of a trial that an earlier daemon started.

@@ -1,8 +1,9 @@
 //! The journal of running trials: their start messages, in a file for the next daemon.
 //!
-//! Each record is `segment u32 | length u32 | gpus | dagmar.v1.StartTrials`, little-endian. `gpus`
-//! is a line `FENCE NAME...` for each trial that has some. Like a lease stream, the journal defines
-//! tasks and parameters once and then names them by their slots.
+//! Each record is `segment u32 | length u32 | lines | dagmar.v1.StartTrials`, little-endian. There
+//! is a line `FENCE NAME...` for each trial that has GPUs, and `pool-FENCE ID` for each that runs in
+//! the directory of a resident process. Like a lease stream, the journal defines tasks and
+//! parameters once and then names them by their slots.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,6 +30,8 @@ pub struct JournalEntry {
     pub start: StartTrial,
     pub segment: u32,
     pub gpus: Vec<String>,
+    /// The pool in whose directory it runs.
+    pub pool: Option<u64>,
 }
 
 /// The writer of the journal. It is not fsynced: no process outlives its host.
@@ -63,11 +66,14 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                 }
             };
         rest = remainder;
-        let Some((segment, gpus, message)) = split_record(body) else { break };
+        let Some((segment, lines, message)) = split_record(body) else { break };
         match decoder.decode_bytes(message) {
             Ok(starts) => entries.extend(starts.into_iter().map(|start| {
-                let (fence, gpus) = (start.fence, gpus_of(gpus, start.fence));
-                (fence, JournalEntry { start, segment, gpus })
+                let fence = start.fence;
+                let gpus = words_after(lines, &fence.to_string()).map(str::to_owned).collect();
+                let pool =
+                    words_after(lines, &format!("pool-{fence}")).find_map(|it| it.parse().ok());
+                (fence, JournalEntry { start, segment, gpus, pool })
             })),
             Err(error) => {
                 warn!("cannot read the journal of running steps: {error}");
@@ -81,14 +87,14 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
 fn split_record(body: &[u8]) -> Option<(u32, &str, &[u8])> {
     let (segment, rest) = body.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
-    let (gpus, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    Some((u32::from_le_bytes(*segment), std::str::from_utf8(gpus).ok()?, message))
+    let (lines, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Some((u32::from_le_bytes(*segment), std::str::from_utf8(lines).ok()?, message))
 }
 
-fn gpus_of(lines: &str, fence: Fence) -> Vec<String> {
+/// The rest of the line that starts with the word `first`.
+fn words_after<'a>(lines: &'a str, first: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let mut lines = lines.lines().map(|line| line.split(' '));
-    let names = lines.find_map(|mut words| (words.next()? == fence.to_string()).then_some(words));
-    names.into_iter().flatten().map(str::to_owned).collect()
+    lines.find_map(|mut words| (words.next()? == first).then_some(words)).into_iter().flatten()
 }
 
 impl Journal {
@@ -137,11 +143,13 @@ fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>)
     let Some(first) = entries.first() else { return };
     let with_gpus = entries.iter().filter(|entry| !entry.gpus.is_empty());
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
-    let (gpus, starts) =
-        (gpus.collect::<String>(), entries.iter().map(|entry| entry.start.clone()));
+    let pools =
+        entries.iter().filter_map(|it| Some(format!("pool-{} {}\n", it.start.fence, it.pool?)));
+    let lines: String = gpus.chain(pools).collect();
+    let starts = entries.iter().map(|entry| entry.start.clone());
     let mut body = first.segment.to_le_bytes().to_vec();
-    body.extend((gpus.len() as u32).to_le_bytes());
-    body.extend(gpus.as_bytes());
+    body.extend((lines.len() as u32).to_le_bytes());
+    body.extend(lines.as_bytes());
     body.extend(encoder.encode_bytes(&starts.collect::<Vec<_>>()));
     envelope::seal_into(EnvelopeKind::PersistedStart, VERSION, &body, out);
 }
@@ -154,7 +162,7 @@ mod tests {
     use crate::testing;
 
     fn entry(fence: u64, segment: u32) -> JournalEntry {
-        JournalEntry { start: testing::start(fence, "true"), segment, gpus: Vec::new() }
+        JournalEntry { start: testing::start(fence, "true"), segment, gpus: Vec::new(), pool: None }
     }
 
     fn fences(path: &Path) -> Vec<(u64, u32)> {
@@ -174,7 +182,9 @@ mod tests {
         let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
         journal.add(vec![first]).unwrap();
         let first_length = journal.length as usize;
-        journal.add(vec![JournalEntry { start, segment: 3, gpus: gpus.clone() }]).unwrap();
+        journal
+            .add(vec![JournalEntry { start, segment: 3, gpus: gpus.clone(), pool: Some(9) }])
+            .unwrap();
         let bytes = fs::read(&path).unwrap();
         for end in 0..=bytes.len() {
             fs::write(&path, &bytes[..end]).unwrap();
@@ -183,6 +193,7 @@ mod tests {
             assert_eq!(fences(&path), expected[..count], "cut at {end}");
         }
         let read = read(&path).unwrap();
+        assert_eq!((read[&Fence(1)].pool, read[&Fence(2)].pool), (None, Some(9)));
         assert_eq!(read[&Fence(1)].start.task, task);
         assert_eq!((&read[&Fence(1)].gpus, &read[&Fence(2)].gpus), (&Vec::new(), &gpus));
     }

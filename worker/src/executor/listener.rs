@@ -111,6 +111,7 @@ impl Listener {
             Event::ForkUnavailable { reason } => {
                 info!("warm starts are disabled for Python steps: {reason}")
             }
+            Event::PoolReleased { pool } => drop(self.shared.trials().released_pools.remove(&pool)),
             Event::Welcome { .. } => {}
         }
     }

@@ -12,6 +12,7 @@ mod listener;
 mod oom;
 pub(crate) mod plugin;
 pub mod process;
+pub mod residents;
 mod trials;
 
 use std::path::Path;

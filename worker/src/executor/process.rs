@@ -2,6 +2,7 @@
 
 mod adopt;
 mod config;
+mod pools;
 mod refusal;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -9,7 +10,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 pub(super) use adopt::restore_running;
@@ -24,6 +25,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
+pub use pools::Admitted;
 use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
@@ -33,6 +35,7 @@ use super::exit_recovery;
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
+use super::residents::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
@@ -40,7 +43,7 @@ use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
-use crate::task::variables::{EDITABLE_ROOT, TRACED};
+use crate::task::variables::{EDITABLE_ROOT, TRACE_REPORT, TRACED};
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
@@ -57,6 +60,8 @@ pub struct TrialRunner {
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
     secret_caches: Arc<SecretCaches>,
+    /// Locked after `shared`.
+    residents: Arc<Mutex<Residents>>,
     attempts: Option<Attempts>,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
@@ -113,6 +118,7 @@ impl TrialRunner {
             unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
             cold_steps: ColdSteps::default(),
+            released_pools: HashMap::new(),
             ended: HashMap::new(),
             pending_requests: RequestBatch::default(),
             supervisor_lost: false,
@@ -156,6 +162,7 @@ impl TrialRunner {
             python,
             environment: config.secret_variables(),
             secret_caches: config.secret_caches.clone(),
+            residents: config.residents.clone(),
             attempts: config.attempts.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
@@ -291,7 +298,7 @@ impl TrialRunner {
         let (roots, secret_cache) = ([project, &self.project], self.secret_caches.for_trial(start));
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
-        if !trials.gpus.allocate(fence, &start.task) {
+        if !self.allocate(trials, start) {
             return Err(StartRefusal::Returned(None));
         }
         let lock = self.mutex_lock(start)?;
@@ -301,26 +308,32 @@ impl TrialRunner {
         let attempt = attempt.transpose().map_err(write_failed)?;
         self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
         let variables = &line.variables(&start.task, &self.environment, &secrets.variables);
-        let pending = &mut trials.pending_requests;
-        let prepared =
-            trials.environments.prepare(start, line.collects_exports, variables, pending);
+        let (pool, pending) = (self.residents().pool_of(fence), &mut trials.pending_requests);
+        let prepared = match pool {
+            Some(_) => trials.environments.prepare_resident(start, variables, pending),
+            None => trials.environments.prepare(start, line.collects_exports, variables, pending),
+        };
         let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
         let TrialEnvironment { key, id: environment_id, mut additions, output } = prepared;
         own_variables.view().iter().for_each(|entry| _ = additions.push(entry.to_bytes()));
         trials.gpus.add_variable(start, &mut additions);
-        if report.is_some() {
+        if let Some(report) = &report {
             additions.push_entry(TRACED, b"1");
+            if pool.is_some() {
+                additions.push_entry(TRACE_REPORT, report.as_os_str().as_bytes());
+            }
         }
         let project_dir = (project, workspace.is_some());
         let python = (&self.python, line.virtual_env.as_ref());
         // The tracer would miss what a warm interpreter has imported.
         let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
-        let fork = may_fork.then(|| {
+        let fork = (may_fork && pool.is_none()).then(|| {
             trials.cold_steps.request_fork(python, start, project_dir, &mut additions, spawns)
         });
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = publishes(start, workspace.as_ref(), &output)?;
         push_lock_and_secrets(fence, lock.as_ref(), &secrets.values, spawns);
+        pools::push_requests(start, pool, spawns);
         spawns.push(&Request::Spawn(Spawn {
             fence: fence.0,
             environment: environment_id,
@@ -504,7 +517,9 @@ fn publishes(
             .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
         return Ok(true);
     }
-    Ok(start.task.is_traced() || workspace.is_some() || returns_data(&start.task))
+    // The directory of a resident process is neither searched nor removed after a trial.
+    let has_files = workspace.is_some_and(|it| it.pool().is_none() || !start.task.keep.is_empty());
+    Ok(start.task.is_traced() || has_files || returns_data(&start.task))
 }
 
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {

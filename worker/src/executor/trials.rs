@@ -12,14 +12,14 @@ use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_supervisor::masks::Masks;
-use dagmar_supervisor::protocol::RequestBatch;
+use dagmar_supervisor::protocol::{Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
 use crate::logs::segments::LogStore;
-use crate::stages::{Attempt, EndedTrial, Workspace};
+use crate::stages::{Attempt, EndedTrial, ResidentFiles, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
@@ -69,6 +69,8 @@ pub(super) struct Trials {
     /// Trials whose process has ended, and whose files are still to be stored.
     pub(super) ended: HashMap<Fence, EndedTrial>,
     pub(super) cold_steps: ColdSteps,
+    /// The files of released pools, until their processes are gone.
+    pub(super) released_pools: HashMap<u64, Arc<ResidentFiles>>,
     /// Requests that are sent together with the next spawns.
     pub(super) pending_requests: RequestBatch,
     /// The supervisor is gone.
@@ -130,6 +132,16 @@ impl Trials {
         Some(running)
     }
 
+    /// Makes the processes of these pools exit, with the next requests.
+    pub(super) fn release_pools(&mut self, pools: Vec<Arc<ResidentFiles>>) {
+        for files in pools {
+            let pool = files.pool;
+            self.gpus.release_pool(pool);
+            self.pending_requests.push(&Request::ReleasePool { pool });
+            self.released_pools.insert(pool, files);
+        }
+    }
+
     /// Drops ended trials from the parameter files, the records and the journal.
     pub(super) fn compact(&mut self, is_idle: bool) -> io::Result<()> {
         let is_idle = is_idle && self.running.is_empty() && self.ended.is_empty();
@@ -142,7 +154,8 @@ impl Trials {
     pub(super) fn journal_starts(&mut self, starts: &[StartTrial], segment: u32) -> io::Result<()> {
         let entries = starts.iter().map(|start| {
             let gpus = self.gpus.allocated_to(start.fence).to_vec();
-            JournalEntry { start: start.clone(), segment, gpus }
+            let pool = self.running.get(&start.fence).and_then(|it| it.workspace.as_ref()?.pool());
+            JournalEntry { start: start.clone(), segment, gpus, pool }
         });
         self.journal.add(entries.collect())
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
@@ -27,6 +27,7 @@ use tracing::warn;
 use super::cache::Miss;
 use super::data_socket::DataSocket;
 use super::environment_records::Recording;
+use super::resident_files::ResidentFiles;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
 use crate::task::parameters::{self, Parameters};
@@ -60,6 +61,8 @@ pub struct Attempt {
     pub(super) cache_miss: Mutex<Option<Miss>>,
     /// Why this host could not provide the arguments of the step's function.
     pub(super) staging_failure: OnceLock<Error>,
+    /// The files of its resident process.
+    pub(super) resident: OnceLock<Weak<ResidentFiles>>,
 }
 
 /// What a traced step has asked for while it ran, which becomes part of its key.
@@ -100,6 +103,10 @@ impl Attempt {
         Scope { overlay, base: Some(Arc::new(scope)) }
     }
 
+    pub(super) fn resident(&self) -> Option<Arc<ResidentFiles>> {
+        self.resident.get()?.upgrade()
+    }
+
     pub(super) fn inputs(&self) -> Vec<InputGuard> {
         lock(&self.inputs).values().cloned().collect()
     }
@@ -120,6 +127,12 @@ impl AttemptTable {
         lock(&self.by_fence).get(&fence).cloned()
     }
 
+    /// The directories of the resident processes that have an attempt.
+    pub(super) fn resident_directories(&self) -> Vec<PathBuf> {
+        let attempts = lock(&self.by_fence);
+        attempts.values().filter_map(|attempt| attempt.resident()?.directory.clone()).collect()
+    }
+
     pub fn scratch_dir(&self, fence: Fence) -> PathBuf {
         self.root.join(fence.to_string())
     }
@@ -136,6 +149,7 @@ impl AttemptTable {
                 requests,
                 cache_miss,
                 staging_failure,
+                resident: OnceLock::new(),
             })
         };
         lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
@@ -345,7 +359,7 @@ pub fn gets_paths(task: &Task) -> bool {
 }
 
 /// Whether a task's `env` has placeholders, which may stand for paths.
-fn has_placeholders(task: &Task) -> bool {
+pub fn has_placeholders(task: &Task) -> bool {
     task.environment.env.iter().any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 

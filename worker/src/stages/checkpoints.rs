@@ -68,7 +68,24 @@ impl Workspaces {
             ),
             Ok(()) => {}
         }
-        let (key, patterns) = (key.to_string(), start.task.keep.clone());
+        // Such a trial does not run here, and its checkpoint is about to be moved.
+        if self.resident_with_directory(start.fence).is_some() {
+            return Ok(());
+        }
+        self.begin_checkpoints(start, workspace)
+    }
+
+    /// From now on, stores the checkpoints that a trial writes in `workspace`.
+    pub(super) fn begin_checkpoints(
+        &self,
+        start: &StartTrial,
+        workspace: &Path,
+    ) -> Result<(), Error> {
+        if start.task.keep.is_empty() {
+            return Ok(());
+        }
+        let directory = task_directory(&start.task, workspace);
+        let (key, patterns) = (checkpoint_key(start).to_string(), start.task.keep.clone());
         let run = start.name.run_id.to_string();
         self.write_state(
             start.fence,
@@ -114,6 +131,12 @@ impl Workspaces {
         }
         let mut writer = OutputWriter::new(self.store()?);
         let list = store_tree(&mut writer, &checkpoint.patterns, &checkpoint.directory)?.root;
+        // In the directory of a resident process, these may be the files of the next trial.
+        if !checkpoint.directory.starts_with(self.workspace_of(fence))
+            && self.attempts.get(fence).is_none()
+        {
+            return Ok(());
+        }
         let blobs = writer.commit()?;
         self.remote.iter().try_for_each(|remote| remote.send(self.store()?, &blobs))?;
         self.set_pointer(key, (&checkpoint.run, fence), Some(list))?;

@@ -35,6 +35,7 @@ use super::jobs::stage_thread;
 use super::project_modules::{DeletedModule, ModuleSource};
 use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
 use crate::run_as;
+use crate::task::resident::process_arguments;
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -218,6 +219,12 @@ impl Session<'_> {
             let path = path.as_ref().map(|path| path.as_os_str().as_bytes());
             let message = json!({ "reference": reference.to_value().to_json(), "path": path });
             reply(stream, &message, blob.as_ref()).map_err(Failure::Connection)?;
+        }
+        // A process loads these before the other arguments of its first step.
+        if let Some(resident) = attempt.resident()
+            && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
+        {
+            resident.hold(attempt.inputs());
         }
         Ok(())
     }

@@ -108,10 +108,12 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             {
                 return Some(JobResult::CacheHit(outcome, prepared.ok().flatten()));
             }
-            let prepared = prepared.and_then(|workspace| {
-                let remove =
-                    |_: &Error| workspace.iter().for_each(|it| workspaces.remove(&it.path));
-                workspaces.prepare_inputs(&start).inspect_err(remove)?;
+            let prepared = prepared.and_then(|mut workspace| {
+                let ready = workspaces.prepare_inputs(&start).and_then(|()| {
+                    workspace.iter_mut().try_for_each(|it| workspaces.move_to_resident(&start, it))
+                });
+                ready
+                    .inspect_err(|_| workspace.iter().for_each(|it| workspaces.remove(&it.path)))?;
                 Ok(workspace)
             });
             Some(JobResult::Prepared(start, prepared, lock))

@@ -19,6 +19,7 @@ mod matches;
 mod project_copy;
 mod project_modules;
 mod replay;
+mod resident_files;
 mod returned_data;
 mod shared_inputs;
 mod spare_inputs;
@@ -33,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-pub use attempts::{Attempt, Attempts, MOUNTS_FILE, gets_paths};
+pub use attempts::{Attempt, Attempts, MOUNTS_FILE, gets_paths, has_placeholders};
 pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
 pub use catalog_get::select_artifacts;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
@@ -44,6 +45,7 @@ use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use dagmar_storage::trace::Salt;
+use dagmar_storage::tree::Tree;
 use dagmar_storage::{BlobSource, BlobStore, CacheEntry};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
@@ -53,6 +55,7 @@ use jobs::{Job, JobResult, serve, stage_thread};
 use project_copy::ProjectCopy;
 pub use project_modules::InPlaceSnapshot;
 use project_modules::ProjectModules;
+pub use resident_files::ResidentFiles;
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
@@ -142,7 +145,10 @@ struct PendingPublish {
 /// The directory of one trial. On drop it is removed or kept for the next trial, by another thread.
 #[derive(Debug)]
 pub struct Workspace {
+    /// Empty if the trial needed no preparation.
     path: PathBuf,
+    /// If set, the trial runs in the directory of its resident process instead.
+    resident: Option<Arc<ResidentFiles>>,
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
     python: Box<ResolvedEnvironment>,
@@ -203,14 +209,18 @@ impl Stages {
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
     pub fn adopt_workspace(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
         let path = self.workspaces.workspace_of(fence);
+        self.resume_checkpoints(fence);
+        path.exists().then(|| {
+            self.workspace(PreparedWorkspace { path, copy: None, python: Box::new(Ok(None)) }, run)
+        })
+    }
+
+    fn resume_checkpoints(&self, fence: Fence) {
         if self.workspaces.checkpoint_dir(fence).exists() {
             // If the thread cannot start, the existing checkpoint is still valid.
             let _ =
                 checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread);
         }
-        path.exists().then(|| {
-            self.workspace(PreparedWorkspace { path, copy: None, python: Box::new(Ok(None)) }, run)
-        })
     }
 
     fn workspace(
@@ -218,13 +228,15 @@ impl Stages {
         PreparedWorkspace { path, copy, python }: PreparedWorkspace,
         run: Option<RunId>,
     ) -> Workspace {
-        Workspace { path, copy, python, is_reusable: false, run, jobs: self.jobs.clone() }
+        let jobs = self.jobs.clone();
+        Workspace { path, resident: None, copy, python, is_reusable: false, run, jobs }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
     pub fn remove_stale(&self, is_running: impl Fn(Fence) -> bool) {
+        let in_use = self.workspaces.attempts.resident_directories();
         for path in self.workspaces.list() {
-            if !trial_of(&path).is_some_and(&is_running) {
+            if !trial_of(&path).is_some_and(&is_running) && !in_use.contains(&path) {
                 // Done by the threads, which start with the first trial that needs them.
                 let _ = self.jobs.send(Job::Remove(path, None));
             }
@@ -241,13 +253,7 @@ impl Stages {
     /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
     /// because this host could not provide its arguments becomes a staging failure.
     pub fn observe(&mut self, input: &mut AgentInput) -> io::Result<()> {
-        let fence = match &*input {
-            AgentInput::ProcessEnded(Outcome { fence, .. })
-            | AgentInput::ProcessNotStarted { fence }
-            | AgentInput::ProcessStopped { fence }
-            | AgentInput::StagingFailed { fence, .. } => *fence,
-            _ => return Ok(()),
-        };
+        let Some(fence) = ended_trial(input) else { return Ok(()) };
         if let AgentInput::ProcessEnded(Outcome { status: TrialStatus::Failed(_), .. }) = input
             && let Some(attempt) = self.workspaces.attempts.get(fence)
             && let Some(error) = attempt.staging_failure.get()
@@ -297,8 +303,12 @@ impl Stages {
             let has_python = start.task.environment.python.is_some();
             start.code_snapshot.is_some() || !start.task.catalog.is_empty() || has_python
         };
+        has_files || self.needs_inputs(start)
+    }
+
+    /// Whether a trial needs preparation even if the files in its directory are ready.
+    fn needs_inputs(&self, start: &StartTrial) -> bool {
         start.task.is_traced()
-            || has_files
             || attempts::may_need_inputs(start)
             || self.locks.is_some() && PathLocks::is_needed(start)
             || self.workspaces.secret_caches.for_trial(start).needs_fetch(&start.task)
@@ -417,7 +427,16 @@ impl Stages {
     /// Abandons a trial that is being prepared, and returns the input for the agent.
     pub fn cancel_preparation(&mut self, fence: Fence) -> Option<AgentInput> {
         self.locks.iter().for_each(|locks| locks.withdraw(fence));
-        self.preparing.remove(&fence).then_some(AgentInput::ProcessNotStarted { fence })
+        let was_preparing = self.preparing.remove(&fence);
+        if was_preparing {
+            self.abandon_resident(fence);
+        }
+        was_preparing.then_some(AgentInput::ProcessNotStarted { fence })
+    }
+
+    /// A thread may still be working in the directory of an abandoned trial.
+    fn abandon_resident(&self, fence: Fence) {
+        self.workspaces.resident_with_directory(fence).iter().for_each(|files| files.abandon());
     }
 
     /// Abandons a trial in either stage, and returns the input for the agent; None if it is in
@@ -428,6 +447,7 @@ impl Stages {
         }
         let PendingPublish { outcome, is_awaited, .. } = self.publishing.remove(&fence)?;
         is_awaited.store(false, Ordering::Relaxed);
+        self.abandon_resident(fence);
         Some(AgentInput::ProcessEnded(outcome))
     }
 
@@ -441,8 +461,11 @@ impl Stages {
                 JobResult::Prepared(start, prepared, lock) => {
                     // The workspace of a trial that was abandoned is removed here.
                     let run = Some(start.name.run_id.clone());
-                    let prepared = prepared
+                    let mut prepared = prepared
                         .map(|prepared| prepared.map(|prepared| self.workspace(prepared, run)));
+                    if let Ok(Some(workspace)) = &mut prepared {
+                        workspace.resident = self.workspaces.resident_with_directory(start.fence);
+                    }
                     if self.preparing.remove(&start.fence) {
                         if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
                             locks.hold(start.fence, lock);
@@ -470,8 +493,22 @@ impl Stages {
 }
 
 impl Workspace {
+    /// The directory in which the trial runs.
     pub fn path(&self) -> &Path {
-        &self.path
+        self.resident.as_ref().and_then(|files| files.directory.as_deref()).unwrap_or(&self.path)
+    }
+
+    /// The pool of the resident process whose directory this is.
+    pub fn pool(&self) -> Option<u64> {
+        self.resident.as_ref().map(|files| files.pool)
+    }
+
+    /// The project that was copied there, as far as this daemon knows.
+    fn snapshot(&self) -> Option<Arc<Tree>> {
+        match &self.resident {
+            Some(files) => files.snapshot(),
+            None => self.copy.as_ref().map(|copy| copy.snapshot.clone()),
+        }
     }
 
     /// The virtual environment that the trial's task describes.
@@ -482,9 +519,23 @@ impl Workspace {
 
 impl Drop for Workspace {
     fn drop(&mut self) {
+        if self.path.as_os_str().is_empty() {
+            return;
+        }
         // After the end of the worker, the next one removes it.
         let copy = self.copy.take().filter(|_| self.is_reusable);
         let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path), copy));
+    }
+}
+
+/// The trial that leaves the executor with this input for the agent.
+pub fn ended_trial(input: &AgentInput) -> Option<Fence> {
+    match input {
+        AgentInput::ProcessEnded(Outcome { fence, .. })
+        | AgentInput::ProcessNotStarted { fence }
+        | AgentInput::ProcessStopped { fence }
+        | AgentInput::StagingFailed { fence, .. } => Some(*fence),
+        _ => None,
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::Catalog;
+use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
@@ -248,11 +248,16 @@ impl Workspaces {
             Ok(copy)
         });
         let copy = created.inspect_err(|_| self.remove(&path))?;
-        // Done here, not in the worker's loop: the submitter decides how much there is to read.
-        let cache_dir =
-            virtual_environment::cache_dir(environment, self.directory.parent().unwrap_or(&path));
-        let python = Box::new(VirtualEnvironment::for_task(&start.task, &path, true, &cache_dir));
+        let python = Box::new(self.virtual_environment(&start.task, &path));
         Ok(Some(PreparedWorkspace { path, copy, python }))
+    }
+
+    /// Not for the worker's loop: the submitter decides how much there is to read.
+    pub(super) fn virtual_environment(&self, task: &Task, workspace: &Path) -> ResolvedEnvironment {
+        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let fallback = self.directory.parent().unwrap_or(workspace);
+        let cache_dir = virtual_environment::cache_dir(environment, fallback);
+        VirtualEnvironment::for_task(task, workspace, true, &cache_dir)
     }
 
     fn get_inputs(&self, start: &StartTrial, base: &Path) -> Result<(), Error> {
@@ -345,12 +350,15 @@ impl Workspaces {
         let own_scratch = scratch.canonicalize().ok().filter(|_| !scratch.is_symlink());
         let preserved = preserved.filter(|it| own_scratch.iter().any(|own| it.starts_with(own)));
         let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
-        let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
+        let workspace = ended.workspace.as_ref();
+        let snapshot = workspace.and_then(Workspace::snapshot);
+        // The files in the directory of a resident process are still in use, and not all the step's.
+        let private = workspace.filter(|workspace| workspace.resident.is_none());
         let step = PutSource {
             directory: &ended.directory,
             has_succeeded,
-            project: copy.map(|copy| (&*copy.path, &*copy.snapshot)),
-            disposable: ended.workspace.as_ref().map(Workspace::path),
+            project: workspace.map(Workspace::path).zip(snapshot.as_deref()),
+            disposable: private.map(Workspace::path),
             preserved: preserved.as_deref(),
             inputs: &input_paths,
             masks: ended.masks.as_deref(),
@@ -389,7 +397,7 @@ impl Workspaces {
             return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
                 .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
         }
-        if ended.workspace.is_some() {
+        if private.is_some() {
             let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
             let stored = catalog.put.iter().chain(checkpointed);
             let stored: Vec<_> = stored.filter_map(|text| PathPattern::new(text).ok()).collect();

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::error::Code;
-use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::graph::{Function, Task, TaskCommand, ValueConversion};
 use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
 use dagmar_common::lease::{PrecedingResults, StartTrial};
-use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
+use dagmar_common::limits::{ENVIRONMENT_BYTES_MAX, INLINE_ARGUMENTS_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -28,11 +28,11 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
 use super::python::STARTUP_DIR;
-use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
+use super::variables::{ARGUMENTS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, parameters};
 use crate::remove_dir::remove_all;
 use crate::run_as;
-use crate::stages::{Attempts, gets_paths};
+use crate::stages::{Attempts, gets_paths, has_placeholders};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -186,6 +186,41 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<TrialEnvironment> {
+        let key = self.share(start, extra_variables, batch)?;
+        self.for_trial(start, key, collects_exports)
+    }
+
+    /// Like [`prepare`](Self::prepare), for a trial in a resident process. If its arguments fit into
+    /// a variable, it needs neither a file nor an environment of its own.
+    pub fn prepare_resident(
+        &mut self,
+        start: &StartTrial,
+        extra_variables: &[(String, Vec<u8>)],
+        batch: &mut RequestBatch,
+    ) -> io::Result<TrialEnvironment> {
+        let task = &start.task;
+        if task.arguments.is_some() && !gets_variables(task) && !has_placeholders(task) {
+            let mut values = start.scope.flatten();
+            self.resolve_large_values(&start.name.run_id, &mut values)?;
+            let text = parameters::file_text(&values);
+            if text.len() <= INLINE_ARGUMENTS_BYTES_MAX {
+                let without_values = StartTrial { scope: Scope::default(), ..start.clone() };
+                let key = self.share(&without_values, extra_variables, batch)?;
+                let mut environment = self.for_trial(start, key, false)?;
+                environment.additions.push_entry(ARGUMENTS, text.as_bytes());
+                return Ok(environment);
+            }
+        }
+        self.prepare(start, false, extra_variables, batch)
+    }
+
+    /// Defines the environment that a trial shares with others, unless the supervisor has it.
+    fn share(
+        &mut self,
+        start: &StartTrial,
+        extra_variables: &[(String, Vec<u8>)],
+        batch: &mut RequestBatch,
+    ) -> io::Result<ScopeKey> {
         let task = Some(&start.task).filter(|task| has_own_variables(task, extra_variables));
         let preceding =
             start.preceding_steps.as_ref().map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
@@ -203,6 +238,15 @@ impl Environments {
             }
             self.by_key.insert(key, shared);
         }
+        Ok(key)
+    }
+
+    fn for_trial(
+        &mut self,
+        start: &StartTrial,
+        key: ScopeKey,
+        collects_exports: bool,
+    ) -> io::Result<TrialEnvironment> {
         let output = self.output_path(start.name.run, start.fence);
         if let (Some(user), Some(dir)) = (run_as::current(), output.parent()) {
             lchown(dir, Some(user.uid), Some(user.gid))?;
@@ -550,9 +594,11 @@ fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeK
 }
 
 /// Whether a task finds its parameters in variables. A cached function does not, because its key
-/// has only the parameters that it asks for, and no tracer sees the use of a variable.
+/// has only the parameters that it asks for, and no tracer sees the use of a variable. Neither
+/// does a function that is called with exactly its `with`.
 pub fn gets_variables(task: &Task) -> bool {
-    task.cache.is_none() || !matches!(task.function, Function::Process(TaskCommand::Python(_)))
+    let Function::Process(TaskCommand::Python(function)) = &task.function else { return true };
+    task.cache.is_none() && function.conversion != ValueConversion::None
 }
 
 /// Returns false if the budget ran out.

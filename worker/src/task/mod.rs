@@ -6,6 +6,7 @@ pub mod output_error;
 pub mod outputs;
 pub mod parameters;
 pub mod python;
+pub mod resident;
 pub mod secret_cache;
 pub mod secrets;
 mod shell_words;

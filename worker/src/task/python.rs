@@ -66,6 +66,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/outputs.py",
     "runtime/parameters.py",
     "runtime/preload.py",
+    "runtime/resident.py",
     "runtime/runner.py",
     "runtime/snapshot.py",
     "runtime/startup/__init__.py",

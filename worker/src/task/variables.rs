@@ -6,6 +6,7 @@ use std::{env, fs};
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::Task;
 use dagmar_common::{parameter, step_metrics};
+use dagmar_supervisor::environment::RESIDENT_VARIABLE;
 use serde_json::{Map, Value as Json};
 
 /// Set for the steps of a cluster, and not for those of a local run.
@@ -13,6 +14,12 @@ pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
 /// Set for a step that runs under the tracer.
 pub const TRACED: &str = "DAGMAR_TRACED";
+/// For a step in a resident process: the file for the tracer's report on this step.
+pub const TRACE_REPORT: &str = "DAGMAR_TRACE_REPORT";
+
+/// For a call in a resident process: its parameters, instead of their file.
+pub const ARGUMENTS: &str = "DAGMAR_ARGUMENTS";
+
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
 /// The socket on which an attempt asks for data, and the token with which it identifies itself.
@@ -29,7 +36,7 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 29] = [
+pub const RESERVED: [&str; 32] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -38,6 +45,9 @@ pub const RESERVED: [&str; 29] = [
     ENVIRONMENT_REPORT,
     EDITABLE_ROOT,
     SNAPSHOT,
+    RESIDENT_VARIABLE,
+    TRACE_REPORT,
+    ARGUMENTS,
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

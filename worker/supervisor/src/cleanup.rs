@@ -12,11 +12,13 @@ use crate::limits::{
     DRAIN_BYTES_MAX, KILL_POLL_INTERVAL_US, KILL_TIMEOUT_US, SURVIVOR_POLL_INTERVAL_US,
 };
 use crate::procfs::{self, ProcessStat};
-use crate::protocol::{Exited, ProcessExit, Stream};
+use crate::protocol::{ExitCause, ProcessExit, Stream};
 use crate::task::{LeaderExit, Process};
 
 impl Supervisor {
     pub(crate) fn on_leader_exit(&mut self, slot: u32, now: u64) {
+        // A resident process may have finished its task first.
+        self.receive_from_resident(slot, now);
         let Some(process) = self.process(slot) else { return };
         process.record_leader_exit(now);
         self.tasks.set_timer(slot, None);
@@ -116,16 +118,18 @@ impl Supervisor {
     pub(crate) fn finish(&mut self, slot: u32, exit: ProcessExit, at_us: u64, now: u64) {
         let Some(task) = self.tasks.remove(slot) else { return };
         let Some(mut process) = task.process else { return };
-        let flush_by = self.flush_by(now);
-        process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
-        let end = TaskEnd::Exited(Exited {
-            fence: task.fence,
-            exit,
-            cause: process.cause(),
-            duration_us: process.duration_us(at_us),
-            omitted: process.output.omitted(),
-        });
-        self.report_end_by(end, flush_by);
+        let died_while_idle = process.cause() == ExitCause::Natural
+            && process.resident.as_ref().is_some_and(|resident| resident.has_unread());
+        if !task.is_idle {
+            let flush_by = self.flush_by(now);
+            process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
+            let end = if died_while_idle {
+                TaskEnd::Dequeued { fence: task.fence }
+            } else {
+                TaskEnd::Exited(process.exited(task.fence, exit, at_us))
+            };
+            self.report_end_by(end, flush_by);
+        }
         if self.tasks.is_empty() {
             self.sweep_orphans();
         }
@@ -139,7 +143,7 @@ impl Supervisor {
             return Vec::new();
         }
         let Some(task) = self.tasks.get_mut(slot) else { return Vec::new() };
-        let fence = task.fence;
+        let fence = task.marked_fence();
         let Some(group) = task.process.as_ref().map(pid_of) else { return Vec::new() };
         let mut survivors = Vec::new();
         for root in roots {
@@ -168,8 +172,8 @@ impl Supervisor {
                 procfs::tree(root).into_iter().filter_map(procfs::stat).collect();
             let in_running_group = members.iter().any(|stat| groups.contains(&stat.group));
             let ended = match self.fence_of(root) {
-                Some(fence) => self.tasks.slot_of(fence).is_none(),
-                None => self.tasks.is_empty(),
+                Some(fence) => !self.tasks.iter().any(|task| task.marked_fence() == fence),
+                None => self.tasks.iter().next().is_none(),
             };
             if ended && !in_running_group {
                 members.iter().for_each(|member| procfs::kill(member.pid));

@@ -72,7 +72,7 @@ impl Supervisor {
             self.outgoing.unblock();
             self.send_welcome();
         }
-        let tasks = self.tasks.iter().map(|task| {
+        let tasks = self.tasks.iter().filter(|task| !task.is_idle).map(|task| {
             let process = task.process.as_ref();
             let cause = process.map_or(ExitCause::Natural, |process| process.cause());
             let started = process.map(|process| process.started(task.fence));

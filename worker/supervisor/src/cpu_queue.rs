@@ -13,11 +13,19 @@ pub struct CpuQueue {
     used_millis: u64,
     waiting: VecDeque<Job>,
     waiting_millis: u64,
+    /// Whether released resident processes still hold their resources.
+    pub are_residents_exiting: bool,
 }
 
 impl CpuQueue {
     pub fn new(capacity_millis: u32) -> Self {
-        CpuQueue { capacity_millis, used_millis: 0, waiting: VecDeque::new(), waiting_millis: 0 }
+        CpuQueue {
+            capacity_millis,
+            used_millis: 0,
+            waiting: VecDeque::new(),
+            waiting_millis: 0,
+            are_residents_exiting: false,
+        }
     }
 
     /// Sets the number of CPUs, which may differ between daemons.
@@ -37,18 +45,27 @@ impl CpuQueue {
         Some(job)
     }
 
+    /// The job that [`pop`](Self::pop) would take.
+    pub fn peek(&self) -> Option<&Job> {
+        self.waiting.get(self.first_that_fits()?)
+    }
+
     pub fn has_next(&self) -> bool {
-        self.first_that_fits().is_some()
+        self.peek().is_some()
     }
 
     /// A job that needs more CPUs than there are runs alone: it was granted when the worker offered
     /// more.
     fn first_that_fits(&self) -> Option<usize> {
-        let used = self.used_millis + u64::from(self.waiting.front()?.cpu_millis);
-        if self.used_millis == 0 || used <= u64::from(self.capacity_millis) {
+        let has_resources = |job: &Job| !(job.awaits_released && self.are_residents_exiting);
+        let first = self.waiting.front()?;
+        let used = self.used_millis + u64::from(first.cpu_millis);
+        if has_resources(first)
+            && (self.used_millis == 0 || used <= u64::from(self.capacity_millis))
+        {
             Some(0)
         } else {
-            self.waiting.iter().position(|job| job.cpu_millis == 0)
+            self.waiting.iter().position(|job| job.cpu_millis == 0 && has_resources(job))
         }
     }
 
@@ -108,6 +125,8 @@ mod tests {
                 directory: packed(),
                 argv: packed(),
                 fork_key: None,
+                resident: None,
+                awaits_released: false,
                 lock: None,
             });
         }

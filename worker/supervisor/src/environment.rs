@@ -11,6 +11,10 @@ pub const MARK_VARIABLE: &str = "DAGMAR_SUPERVISOR";
 /// Variable in the environment of every process of one trial: its fence.
 pub const FENCE_VARIABLE: &str = "DAGMAR_FENCE";
 
+/// Variable in the environment of a resident process and of all that it starts: the fence of its
+/// first trial. These processes belong to the resident, whichever trial started them.
+pub const RESIDENT_VARIABLE: &str = "DAGMAR_RESIDENT";
+
 const DEFAULT_PATH: &[u8] = b"/usr/local/bin:/usr/bin:/bin";
 
 /// Environment variables with unique names.
@@ -95,7 +99,7 @@ impl Environments {
     }
 }
 
-fn name_of(entry: &[u8]) -> &[u8] {
+pub(crate) fn name_of(entry: &[u8]) -> &[u8] {
     entry.split(|byte| *byte == b'=').next().unwrap_or(entry)
 }
 

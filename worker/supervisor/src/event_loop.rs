@@ -1,6 +1,6 @@
 //! The supervisor's main loop: requests, events, processes, pipes and timers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream};
 use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, SpawnPool};
-use crate::task::Process;
+use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
 use crate::{clock, shutdown};
 
@@ -48,6 +48,8 @@ pub enum TaskFd {
     Process = 0,
     Stdout = 1,
     Stderr = 2,
+    /// The socket of a resident process.
+    Socket = 3,
 }
 
 /// The state of a supervisor.
@@ -78,6 +80,12 @@ pub struct Supervisor {
     pub(crate) masks: BTreeMap<u64, Masks>,
     /// Fork keys of tasks that are about to be spawned, by fence.
     pub(crate) fork_keys: BTreeMap<u64, ForkKey>,
+    /// Pools of tasks that are about to be spawned, by fence.
+    pub(crate) pools: BTreeMap<u64, u64>,
+    /// Tasks that are about to be spawned, and wait for the processes of released pools.
+    pub(crate) awaiting_released: BTreeSet<u64>,
+    /// Released pools that still have processes or tasks.
+    pub(crate) released_pools: BTreeSet<u64>,
     pub(crate) tasks: TaskTable,
     pub(crate) spawners: SpawnPool,
     pub(crate) outgoing: Outgoing,
@@ -140,6 +148,9 @@ impl Supervisor {
             locks: BTreeMap::new(),
             masks: BTreeMap::new(),
             fork_keys: BTreeMap::new(),
+            pools: BTreeMap::new(),
+            awaiting_released: BTreeSet::new(),
+            released_pools: BTreeSet::new(),
             tasks: TaskTable::default(),
             spawners: SpawnPool::start(epoll.clone(), waker.clone())?,
             outgoing: Outgoing::default(),
@@ -165,6 +176,7 @@ impl Supervisor {
         if reason == LoopExit::Disconnected {
             self.save_unread();
         }
+        shutdown::dismiss_residents(&mut self);
         shutdown::kill_everything(&mut self);
     }
 
@@ -208,6 +220,8 @@ impl Supervisor {
                     return LoopExit::Disconnected;
                 }
             }
+            self.dismiss_released(now);
+            self.start_resident_tasks(now);
             self.stop_overdue(now);
             self.sweep_orphans_if_due(now);
             if self.flush(now).is_err() && !self.on_disconnect(now) {
@@ -277,7 +291,11 @@ impl Supervisor {
                 match token & 3 {
                     0 => self.on_leader_exit(slot, now),
                     1 => self.queue_pipe(slot, Stream::Stdout),
-                    _ => self.queue_pipe(slot, Stream::Stderr),
+                    2 => self.queue_pipe(slot, Stream::Stderr),
+                    _ => {
+                        self.send_to_resident(slot);
+                        self.receive_from_resident(slot, now);
+                    }
                 }
             }
         }
@@ -367,6 +385,25 @@ impl Supervisor {
             // Fails only without memory; then the pipe is read when its task ends.
             let _ = epoll::add(&*self.polling.epoll, file, data, EventFlags::IN | EventFlags::ET);
         }
+        if let Some(resident) = &mut process.resident {
+            let data = EventData::new_u64(token(slot, TaskFd::Socket));
+            if epoll::add(&*self.polling.epoll, resident.socket(), data, EventFlags::IN).is_err() {
+                // Its answer is then read when it exits.
+                resident.dismiss();
+            }
+        }
+    }
+
+    /// Watches for the socket of a resident process to become writable while a task is unsent.
+    pub(crate) fn watch_writable(&mut self, slot: u32) {
+        let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) else { return };
+        let has_unsent = resident.has_unsent();
+        if std::mem::replace(&mut resident.awaits_writable, has_unsent) != has_unsent {
+            let flags = if has_unsent { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
+            let data = EventData::new_u64(token(slot, TaskFd::Socket));
+            // Changing a registration needs no memory.
+            let _ = epoll::modify(&*self.polling.epoll, resident.socket(), data, flags);
+        }
     }
 
     fn queue_pipe(&mut self, slot: u32, stream: Stream) {
@@ -396,7 +433,7 @@ impl Supervisor {
         }
     }
 
-    fn unqueue_pipe(&mut self, slot: u32, stream: Stream) {
+    pub(crate) fn unqueue_pipe(&mut self, slot: u32, stream: Stream) {
         if let Some(process) = self.tasks.get_mut(slot).and_then(|task| task.process.as_mut()) {
             process.pipes[stream as usize].queued = false;
         }
@@ -416,7 +453,10 @@ impl Supervisor {
         };
         let mut send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
         pipes[stream as usize].read(budget, &mut self.polling.buffer, |bytes| {
-            output.push(stream, bytes, &mut send);
+            // What a resident process writes between its tasks belongs in no log.
+            if !task.is_idle {
+                output.push(stream, bytes, &mut send);
+            }
         })
     }
 

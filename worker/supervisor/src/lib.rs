@@ -27,6 +27,7 @@ pub mod packed;
 pub mod procfs;
 pub mod protocol;
 mod requests;
+mod residents;
 mod shutdown;
 mod spawn;
 mod spawners;

@@ -75,6 +75,9 @@ pub const FORK_KEYS_MAX: usize = 64;
 /// How long a fork server may take to respond before it is killed. Its forks keep running.
 pub const FORK_SERVER_TIMEOUT_US: u64 = 5_000_000;
 
+/// How long a resident process may take to exit once it is no longer needed. Then it is killed.
+pub const RESIDENT_EXIT_GRACE_US: u64 = 5_000_000;
+
 /// Time that must be left before the deadline for an exclusive task to be started.
 pub const EXCLUSIVE_MARGIN_US: u64 = 1_000_000;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use crate::environment::{FENCE_VARIABLE, MARK_VARIABLE};
+use crate::environment::{FENCE_VARIABLE, MARK_VARIABLE, RESIDENT_VARIABLE};
 use crate::packed::PackedView;
 
 /// One process as /proc/PID/stat shows it.
@@ -55,6 +55,7 @@ pub fn all_pids() -> impl Iterator<Item = u32> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     pub supervisor: Option<Vec<u8>>,
+    /// For a resident process and its descendants: that of its first trial.
     pub fence: Option<u64>,
 }
 
@@ -62,7 +63,8 @@ pub fn marks_of(pid: u32) -> Marks {
     let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else { return Marks::default() };
     let end = bytes.iter().rposition(|byte| *byte == 0).map_or(0, |last| last + 1);
     let Some(view) = PackedView::from_bytes(&bytes[..end]) else { return Marks::default() };
-    let fence = view.value_of(FENCE_VARIABLE).and_then(|text| std::str::from_utf8(text).ok());
+    let fence = view.value_of(RESIDENT_VARIABLE).or_else(|| view.value_of(FENCE_VARIABLE));
+    let fence = fence.and_then(|text| std::str::from_utf8(text).ok());
     Marks {
         supervisor: view.value_of(MARK_VARIABLE).map(<[u8]>::to_vec),
         fence: fence.and_then(|text| text.parse().ok()),

@@ -63,6 +63,20 @@ pub enum Request<'a> {
         changes: PackedView<'a>,
         argv: PackedView<'a>,
     },
+    /// The next spawn with this fence goes to an idle resident process of this pool, or starts one.
+    Resident {
+        fence: u64,
+        pool: u64,
+    },
+    /// The next spawn with this fence needs resources that released pools may hold. It waits until
+    /// their idle processes are gone.
+    AwaitReleased {
+        fence: u64,
+    },
+    /// Makes the processes of a pool exit once they have no task.
+    ReleasePool {
+        pool: u64,
+    },
     Spawn(Spawn<'a>),
     /// Sends TERM, then KILL after the grace.
     Stop {
@@ -147,7 +161,8 @@ pub enum Event<'a> {
         stage: SpawnStage,
         errno: i32,
     },
-    /// The task was stopped or killed while it was queued; it never had a process.
+    /// The task never ran: it was stopped or killed while it was queued, or its resident process
+    /// died before reading it.
     Dequeued {
         fence: u64,
     },
@@ -158,6 +173,10 @@ pub enum Event<'a> {
         started: bool,
     },
     TaskList(Vec<ListedTask>),
+    /// No process of a released pool is left.
+    PoolReleased {
+        pool: u64,
+    },
     /// Tasks that could be forked start cold from now on.
     ForkUnavailable {
         reason: &'a str,
@@ -295,6 +314,9 @@ mod kind {
     pub const SECRETS: u8 = 12;
     pub const FORK: u8 = 13;
     pub const RECALL: u8 = 14;
+    pub const RESIDENT: u8 = 15;
+    pub const AWAIT_RELEASED: u8 = 16;
+    pub const RELEASE_POOL: u8 = 17;
     pub const WELCOME: u8 = 129;
     pub const STARTED: u8 = 130;
     pub const OUTPUT: u8 = 131;
@@ -304,4 +326,5 @@ mod kind {
     pub const REJECTED: u8 = 135;
     pub const TASK_LIST: u8 = 136;
     pub const FORK_UNAVAILABLE: u8 = 137;
+    pub const POOL_RELEASED: u8 = 138;
 }

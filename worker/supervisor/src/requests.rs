@@ -11,6 +11,7 @@ use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
 use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
+use crate::residents::ResidentJob;
 use crate::spawn::{Job, SpawnError};
 use crate::task::{StopRequest, Task};
 
@@ -58,6 +59,7 @@ impl Supervisor {
                 self.on_close = on_close;
                 self.outgoing.outlives_daemon = on_close != OnClose::Kill;
                 self.spawners.resize(cpu_millis);
+                self.release_all_pools(now);
                 // The first mark stays, because running processes carry it.
                 if self.environments.mark().is_empty() {
                     self.environments.set_mark(mark);
@@ -84,6 +86,12 @@ impl Supervisor {
                     let (changes, argv) = (changes.to_packed(), argv.to_packed());
                     (fence, ForkKey { environment: Arc::clone(environment), changes, argv })
                 }));
+            }
+            Request::Resident { fence, pool } => _ = self.pools.insert(fence, pool),
+            Request::AwaitReleased { fence } => _ = self.awaiting_released.insert(fence),
+            Request::ReleasePool { pool } => {
+                self.released_pools.insert(pool);
+                self.dismiss_released(now);
             }
             Request::Spawn(spawn) => self.start(&spawn),
             Request::Stop { fence, grace_us } => {
@@ -116,6 +124,8 @@ impl Supervisor {
         let lock = self.locks.remove(&spawn.fence);
         let masks = self.masks.remove(&spawn.fence);
         let fork_key = self.fork_keys.remove(&spawn.fence);
+        let pool = self.pools.remove(&spawn.fence);
+        let awaits_released = self.awaiting_released.remove(&spawn.fence);
         let environment = self.environments.get(spawn.environment);
         let Some(environment) = environment.filter(|_| !self.shutting_down) else {
             self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: false });
@@ -126,11 +136,12 @@ impl Supervisor {
             self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: true });
             return;
         }
-        let slot = self.tasks.insert(Task::new(spawn, masks));
+        let slot = self.tasks.insert(Task::new(spawn, masks, pool));
+        let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
-            exit_wait_us: spawn.time_limit_us.map_or(EXIT_WAIT_US, |limit| limit.min(EXIT_WAIT_US)),
+            exit_wait_us: spawn.time_limit_us.map_or(exit_wait_us, |limit| limit.min(exit_wait_us)),
             guarded: spawn.exclusive.then(|| (self.environments.mark().to_vec(), spawn.fence)),
             token: token(slot, TaskFd::Process),
             environment,
@@ -138,6 +149,8 @@ impl Supervisor {
             directory: spawn.directory.to_packed(),
             argv: spawn.argv.to_packed(),
             fork_key,
+            resident: pool.map(|pool| ResidentJob { pool, fence: spawn.fence }),
+            awaits_released,
             lock: None,
         };
         let Some(lock) = lock else { return self.spawners.push(job) };

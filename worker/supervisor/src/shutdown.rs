@@ -2,16 +2,33 @@
 
 use std::time::Duration;
 
-use rustix::process::WaitOptions;
+use rustix::process::{Signal, WaitOptions};
 
 use crate::event_loop::Supervisor;
-use crate::limits::{KILL_POLL_INTERVAL_US, SHUTDOWN_TIMEOUT_US};
+use crate::limits::{KILL_POLL_INTERVAL_US, RESIDENT_EXIT_GRACE_US, SHUTDOWN_TIMEOUT_US};
+use crate::spawners::exits_within;
 use crate::{clock, procfs};
 
 /// Queued jobs never start. Those that are being started are found when everything is killed.
 pub fn cancel_queued(supervisor: &mut Supervisor) {
     for slot in supervisor.spawners.dequeue_all() {
         supervisor.tasks.remove(slot);
+    }
+}
+
+/// Lets idle resident processes exit normally. Running tasks do not get that time.
+pub fn dismiss_residents(supervisor: &mut Supervisor) {
+    let kill_at = clock::boot_us() + RESIDENT_EXIT_GRACE_US;
+    for task in supervisor.tasks.iter_mut() {
+        if task.is_idle {
+            task.dismiss(kill_at);
+        } else if let Some(process) = &task.process {
+            process.signal(Signal::KILL);
+        }
+    }
+    let idle = supervisor.tasks.iter().filter(|task| task.is_idle);
+    for process in idle.filter_map(|task| task.process.as_ref()) {
+        exits_within(&process.pidfd, kill_at.saturating_sub(clock::boot_us()));
     }
 }
 
@@ -23,7 +40,7 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
     for task in supervisor.tasks.iter() {
         if let Some(process) = &task.process {
             // Process groups first: a fork cannot escape a signal to its group.
-            process.signal(rustix::process::Signal::KILL);
+            process.signal(Signal::KILL);
         }
     }
     supervisor.spawners.fork_servers().stop_all();

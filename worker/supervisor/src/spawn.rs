@@ -21,6 +21,7 @@ use crate::fork_servers::{self, Fork, ForkKey, ForkServer, ForkServers};
 use crate::guard::Guard;
 use crate::packed::{PackedStrings, PackedView};
 use crate::protocol::SpawnStage;
+use crate::residents::{Resident, ResidentJob};
 use crate::{clock, sys};
 
 /// The delay before retrying when no file descriptor is available.
@@ -42,6 +43,9 @@ pub struct Job {
     pub argv: PackedStrings,
     /// Set if the task can be forked from a fork server.
     pub fork_key: Option<ForkKey>,
+    pub resident: Option<ResidentJob>,
+    /// Whether it waits until the idle processes of released pools are gone.
+    pub awaits_released: bool,
     /// The lock that the task holds.
     pub lock: Option<Arc<OwnedFd>>,
 }
@@ -57,6 +61,7 @@ pub struct Spawned {
     pub guard: Option<Guard>,
     /// For a process that was forked.
     pub fork: Option<Fork>,
+    pub resident: Option<Box<Resident>>,
     pub lock: Option<Arc<OwnedFd>>,
     pub wall_us: i64,
     pub boot_us: u64,
@@ -103,6 +108,9 @@ impl SpawnContext {
         let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
         self.file_limit.ensure_capacity(&stderr_end);
         let mut files = vec![self.null.as_fd(), stdout_end.as_fd(), stderr_end.as_fd()];
+        let resident = job.resident.map(|it| Resident::new(job, it).map(Box::new));
+        let resident = resident.transpose().map_err(pipe_error)?;
+        files.extend(resident.as_ref().map(|resident| resident.peer()));
         files.extend(job.lock.as_ref().map(|lock| lock.as_fd()));
         let guard = self.start_guard(job)?;
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
@@ -127,7 +135,18 @@ impl SpawnContext {
             Ok(pidfd) => {
                 let (pipes, early_output) = ([stdout, stderr], Default::default());
                 let lock = job.lock.clone();
-                Ok(Spawned { pid, pidfd, pipes, early_output, guard, fork, lock, wall_us, boot_us })
+                Ok(Spawned {
+                    pid,
+                    pidfd,
+                    pipes,
+                    early_output,
+                    guard,
+                    fork,
+                    resident,
+                    lock,
+                    wall_us,
+                    boot_us,
+                })
             }
             Err(errno) => Err(abort_spawn(pid, fork, guard, errno)),
         }
@@ -175,8 +194,10 @@ impl SpawnContext {
     fn exec(&self, job: &Job, directory: &CStr, files: &[BorrowedFd<'_>]) -> Result<Pid, i32> {
         let Some(argv0) = job.argv.view().iter().next() else { return Err(libc::ENOENT) };
         let program = find_executable(argv0, job.environment.path(), directory)?;
+        let marked = job.resident.map(|resident| resident.marked(&job.additions));
+        let additions = marked.as_ref().unwrap_or(&job.additions);
         let start = |program: &CStr, argv: PackedView<'_>| {
-            let environment = [job.environment.entries(), job.additions.view()];
+            let environment = [job.environment.entries(), additions.view()];
             let spawn = sys::SpawnArgs { program, argv, environment, directory, files };
             sys::spawn(&self.attributes, &spawn)
         };

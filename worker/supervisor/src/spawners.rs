@@ -1,6 +1,7 @@
 //! The spawn threads: each takes the next job whose CPUs are free, starts it, and waits briefly for
 //! its exit, so that a short task is followed by the next one at once.
 
+use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -16,6 +17,7 @@ use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
 use crate::protocol::ProcessExit;
+use crate::residents::ResidentJob;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 use crate::sync::lock;
 
@@ -55,6 +57,8 @@ struct Shared {
 
 struct Queue {
     cpu_queue: CpuQueue,
+    /// Jobs that have their CPUs, and need a new resident process.
+    new_residents: VecDeque<Job>,
     /// Idle threads.
     idle: usize,
     /// Jobs that a thread is starting, and results that the loop has not taken.
@@ -68,10 +72,30 @@ struct Queue {
     deadline: Option<u64>,
 }
 
+impl Queue {
+    /// The event loop takes such a job, since it has the idle processes.
+    fn next_resident(&self) -> Option<ResidentJob> {
+        self.cpu_queue.peek()?.resident
+    }
+
+    fn has_job_for_thread(&self) -> bool {
+        !self.new_residents.is_empty()
+            || self.cpu_queue.peek().is_some_and(|job| job.resident.is_none())
+    }
+
+    fn pop_for_thread(&mut self) -> Option<Job> {
+        if !self.has_job_for_thread() {
+            return None;
+        }
+        self.new_residents.pop_front().or_else(|| self.cpu_queue.pop())
+    }
+}
+
 impl SpawnPool {
     pub fn start(epoll: Arc<OwnedFd>, waker: Arc<OwnedFd>) -> io::Result<Self> {
         let queue = Queue {
             cpu_queue: CpuQueue::new(0),
+            new_residents: VecDeque::new(),
             idle: 0,
             in_flight: 0,
             finished: Vec::new(),
@@ -127,6 +151,24 @@ impl SpawnPool {
         Ok(())
     }
 
+    /// Takes the next job and its CPUs, if it is for a resident process.
+    pub fn pop_resident(&self) -> Option<(Job, ResidentJob)> {
+        let mut queue = lock(&self.shared.queue);
+        let resident = queue.next_resident()?;
+        let job = queue.cpu_queue.pop()?;
+        self.shared.wake_one(&queue);
+        Some((job, resident))
+    }
+
+    /// Starts a process for a job from [`pop_resident`](Self::pop_resident).
+    pub fn start_process(&self, job: Job) {
+        self.update(|queue| queue.new_residents.push_back(job));
+    }
+
+    pub fn set_residents_exiting(&self, are_exiting: bool) {
+        self.update(|queue| queue.cpu_queue.are_residents_exiting = are_exiting);
+    }
+
     pub fn fork_servers(&self) -> &ForkServers {
         &self.shared.context.fork_servers
     }
@@ -151,6 +193,10 @@ impl SpawnPool {
         let mut queue = lock(&self.shared.queue);
         let mut slots = queue.cpu_queue.dequeue_all();
         slots.extend(queue.lock_waiters.drain(..).map(|(_, job)| job.slot));
+        while let Some(job) = queue.new_residents.pop_front() {
+            queue.cpu_queue.release(job.cpu_millis);
+            slots.push(job.slot);
+        }
         slots
     }
 
@@ -173,7 +219,7 @@ impl SpawnPool {
     /// Whether a result is available or will be soon.
     pub fn is_busy(&self) -> bool {
         let queue = lock(&self.shared.queue);
-        queue.in_flight > 0 || queue.cpu_queue.has_next()
+        queue.in_flight > 0 || queue.cpu_queue.has_next() || !queue.new_residents.is_empty()
     }
 
     /// Whether exits can be delayed without leaving a CPU idle.
@@ -194,7 +240,11 @@ impl Shared {
         let mut scratch = Vec::with_capacity(READ_BYTES);
         let mut queue = lock(&self.queue);
         loop {
-            let Some(job) = queue.cpu_queue.pop() else {
+            let job = queue.pop_for_thread();
+            if queue.next_resident().is_some() {
+                self.wake_loop();
+            }
+            let Some(job) = job else {
                 queue.idle += 1;
                 queue = self.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 queue.idle -= 1;
@@ -243,7 +293,7 @@ impl Shared {
 
     /// Wakes one thread if there is a job for it; that thread wakes the next.
     fn wake_one(&self, queue: &Queue) {
-        if queue.idle > 0 && queue.cpu_queue.has_next() {
+        if queue.idle > 0 && queue.has_job_for_thread() {
             self.ready.notify_one();
         }
     }
@@ -300,7 +350,7 @@ impl Shared {
         }
         queue.finished.push(FinishedJob { slot: job.slot, outcome });
         // Otherwise the loop's timer fires before a CPU becomes idle.
-        if !is_running && !queue.cpu_queue.is_saturated() {
+        if job.resident.is_some() || !is_running && !queue.cpu_queue.is_saturated() {
             self.wake_loop();
         }
     }
@@ -325,7 +375,7 @@ fn may_start_exclusive(deadline: Option<u64>) -> bool {
     deadline.is_some_and(|at| clock::boot_us().saturating_add(EXCLUSIVE_MARGIN_US) <= at)
 }
 
-fn exits_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
+pub fn exits_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
     let until = clock::boot_us() + wait_us;
     loop {
         let remaining = until.saturating_sub(clock::boot_us());

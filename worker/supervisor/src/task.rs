@@ -7,18 +7,23 @@
 //!                             ended: its leader is a zombie, which keeps pid and group
 //!                             its own, until its streams are closed and nothing is left
 //! ```
+//!
+//! The task of a resident process can also end while it is running. The entry then stays, *idle*,
+//! until the next task takes over its process or the process ends.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
+use crate::clock;
 use crate::fork_servers::Fork;
 use crate::guard::Guard;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
-use crate::protocol::{ExitCause, ProcessExit, Spawn, Started};
+use crate::protocol::{ExitCause, Exited, ProcessExit, Spawn, Started};
+use crate::residents::Resident;
 use crate::spawn::Spawned;
 
 pub struct Task {
@@ -28,6 +33,10 @@ pub struct Task {
     pub time_limit_us: Option<u64>,
     grace_us: u64,
     pub exclusive: bool,
+    /// The pool of its resident process.
+    pub pool: Option<u64>,
+    /// Whether its end was reported, and only its resident process is left.
+    pub is_idle: bool,
     /// A request that arrived while a spawn thread was starting the task.
     pub stop_request: Option<StopRequest>,
     pub process: Option<Process>,
@@ -54,6 +63,7 @@ pub struct Process {
     pub guard: Option<Guard>,
     /// For a task that was forked.
     pub fork: Option<Fork>,
+    pub resident: Option<Box<Resident>>,
     /// Held until all processes of the task have ended.
     _lock: Option<Arc<OwnedFd>>,
     started_wall_us: i64,
@@ -76,7 +86,7 @@ pub struct LeaderExit {
 }
 
 impl Task {
-    pub fn new(spawn: &Spawn<'_>, masks: Option<Masks>) -> Self {
+    pub fn new(spawn: &Spawn<'_>, masks: Option<Masks>, pool: Option<u64>) -> Self {
         Task {
             fence: spawn.fence,
             output_max: spawn.output_max,
@@ -84,6 +94,8 @@ impl Task {
             time_limit_us: spawn.time_limit_us,
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
+            pool,
+            is_idle: false,
             stop_request: None,
             process: None,
             masks,
@@ -101,6 +113,7 @@ impl Task {
             watched: false,
             guard: spawned.guard,
             fork: spawned.fork,
+            resident: spawned.resident,
             _lock: spawned.lock,
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
@@ -109,6 +122,46 @@ impl Task {
             kill_at: None,
             leader_exit: None,
         })
+    }
+
+    /// Starts the task in the process of an idle one.
+    pub fn take_over(&mut self, idle: Task, now: u64) {
+        self.process = idle.process.map(|process| Process {
+            output: TaskOutput::new(self.fence, self.output_max, self.masks.take()),
+            started_wall_us: clock::wall_us(),
+            started_at: now,
+            limit_at: self.time_limit_us.map(|limit| now.saturating_add(limit)),
+            ..process
+        });
+    }
+
+    pub fn resident(&self) -> Option<&Resident> {
+        self.process.as_ref()?.resident.as_deref()
+    }
+
+    pub fn resident_mut(&mut self) -> Option<&mut Resident> {
+        self.process.as_mut()?.resident.as_deref_mut()
+    }
+
+    /// Whether its resident process is alive, and was not told to exit.
+    pub fn is_available(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.leader_exit.is_none())
+            && self.resident().is_some_and(|resident| !resident.is_dismissed())
+    }
+
+    /// Tells an idle process to exit, and kills it at `kill_at`. False if it is exiting already.
+    pub fn dismiss(&mut self, kill_at: u64) -> bool {
+        if !self.is_available() {
+            return false;
+        }
+        self.resident_mut().into_iter().for_each(Resident::dismiss);
+        self.process.iter_mut().for_each(|process| process.kill_at = Some(kill_at));
+        true
+    }
+
+    /// The fence in the marks of its processes.
+    pub fn marked_fence(&self) -> u64 {
+        self.resident().map_or(self.fence, |resident| resident.mark)
     }
 
     /// Handles the expired timer: the time limit, or the end of the grace.
@@ -121,7 +174,7 @@ impl Task {
         if process.kill_at.is_some_and(|at| at <= now) {
             process.kill_at = None;
             process.signal(Signal::KILL);
-        } else if process.limit_at.is_some_and(|at| at <= now) {
+        } else if !self.is_idle && process.limit_at.is_some_and(|at| at <= now) {
             process.limit_at = None;
             process.stop(ExitCause::TimeLimit, now.saturating_add(grace_us));
         }
@@ -130,7 +183,11 @@ impl Task {
     /// When the timer must expire; None once the main process has ended.
     pub fn due(&self) -> Option<u64> {
         let process = self.process.as_ref()?;
-        if process.leader_exit.is_some() { None } else { process.kill_at.or(process.limit_at) }
+        if process.leader_exit.is_some() {
+            None
+        } else {
+            process.kill_at.or(process.limit_at.filter(|_| !self.is_idle))
+        }
     }
 }
 
@@ -230,8 +287,9 @@ impl Process {
         Started { fence, pid, wall_us: self.started_wall_us, boot_us: self.started_at }
     }
 
-    pub fn duration_us(&self, ended_at: u64) -> u64 {
-        ended_at.saturating_sub(self.started_at)
+    pub fn exited(&self, fence: u64, exit: ProcessExit, at_us: u64) -> Exited {
+        let duration_us = at_us.saturating_sub(self.started_at);
+        Exited { fence, exit, cause: self.cause, duration_us, omitted: self.output.omitted() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! All tasks, by slot and by fence, with their timers.
+//! All tasks, by slot and by fence, with their timers. An idle task has only its slot.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,6 +11,8 @@ pub struct TaskTable {
     by_fence: HashMap<u64, u32>,
     timers: BTreeSet<(u64, u32)>,
     exclusive: BTreeSet<u32>,
+    /// The most recently used last.
+    idle: Vec<u32>,
 }
 
 impl TaskTable {
@@ -36,8 +38,43 @@ impl TaskTable {
         let task = self.slots.get_mut(slot as usize)?.take()?;
         self.by_fence.remove(&task.fence);
         self.exclusive.remove(&slot);
+        if task.is_idle {
+            self.idle.retain(|idle| *idle != slot);
+        }
         self.free.push(slot);
         Some(task)
+    }
+
+    /// Keeps only the resident process of a task.
+    pub fn make_idle(&mut self, slot: u32) -> Option<&mut Task> {
+        self.set_timer(slot, None);
+        let task = self.slots.get_mut(slot as usize)?.as_mut()?;
+        task.is_idle = true;
+        self.by_fence.remove(&task.fence);
+        self.idle.push(slot);
+        Some(task)
+    }
+
+    /// Starts a task in an idle process of its pool, and returns its new slot; None if there is no
+    /// such process.
+    pub fn move_to_idle(&mut self, slot: u32, pool: u64, now: u64) -> Option<u32> {
+        let fits = |task: &Task| task.pool == Some(pool) && task.is_available();
+        let index = self.idle.iter().rposition(|idle| self.get(*idle).is_some_and(fits))?;
+        let mut task = self.remove(slot)?;
+        let slot = self.idle.remove(index);
+        task.take_over(self.slots[slot as usize].take()?, now);
+        self.by_fence.insert(task.fence, slot);
+        self.slots[slot as usize] = Some(task);
+        Some(slot)
+    }
+
+    pub fn idle_slots(&self, pool: u64) -> Vec<u32> {
+        let is_in_pool = |slot: &u32| self.get(*slot).is_some_and(|task| task.pool == Some(pool));
+        self.idle.iter().copied().filter(is_in_pool).collect()
+    }
+
+    fn get(&self, slot: u32) -> Option<&Task> {
+        self.slots.get(slot as usize)?.as_ref()
     }
 
     pub fn get_mut(&mut self, slot: u32) -> Option<&mut Task> {
@@ -48,8 +85,13 @@ impl TaskTable {
         self.by_fence.get(&fence).copied()
     }
 
+    /// Idle tasks do not count.
     pub fn is_empty(&self) -> bool {
         self.by_fence.is_empty()
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Task> {
+        self.slots.iter_mut().flatten()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Task> {

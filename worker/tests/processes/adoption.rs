@@ -135,7 +135,9 @@ fn describe(message: SupervisorMessage<'_>) -> Option<String> {
         SupervisorMessage::Event(Event::SpawnFailed { fence, .. }) => {
             format!("{fence} not started")
         }
-        SupervisorMessage::Event(Event::Welcome { .. } | Event::TaskList(_))
+        SupervisorMessage::Event(
+            Event::Welcome { .. } | Event::TaskList(_) | Event::PoolReleased { .. },
+        )
         | SupervisorMessage::EndOfBatch => return None,
         SupervisorMessage::Closed { .. } => "closed".into(),
         SupervisorMessage::Detached => "detached".into(),

@@ -96,7 +96,10 @@ fn adopt(
         }
         let output = environments.output_path(trial.trial.run, *fence);
         let run = entry.map(|entry| entry.start.name.run_id.clone());
-        let workspace = stages.adopt_workspace(*fence, run);
+        let workspace = match entry.and_then(|entry| Some((&entry.start, entry.pool?))) {
+            Some((start, pool)) => Some(stages.adopt_resident(start, pool)),
+            None => stages.adopt_workspace(*fence, run),
+        };
         let started = trial.process.as_ref().map(wall_start_time);
         let pid = trial.process.map(|process| process.pid);
         let restored = restore_running(config, entry, pid, output, workspace);
@@ -117,6 +120,7 @@ fn adopt(
         unconfirmed: adopted.keys().copied().filter(|fence| !listed.contains_key(fence)).collect(),
         workspaces: HashMap::new(),
         cold_steps: ColdSteps::default(),
+        released_pools: HashMap::new(),
         ended: HashMap::new(),
         pending_requests: RequestBatch::default(),
         supervisor_lost: false,

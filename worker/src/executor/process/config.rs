@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use dagmar_common::large_value;
 use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
@@ -12,6 +12,7 @@ use dagmar_supervisor::protocol::RequestBatch;
 
 use crate::executor::exit_recovery;
 use crate::executor::gpus::GpuOffer;
+use crate::executor::residents::Residents;
 use crate::resources::{self, VISIBLE_GPUS};
 use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, current_exe};
@@ -46,6 +47,7 @@ pub struct ExecutorConfig {
     pub read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
     pub secret_caches: Arc<SecretCaches>,
+    pub residents: Arc<Mutex<Residents>>,
     /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the
     /// task writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
@@ -69,6 +71,7 @@ impl ExecutorConfig {
             mutexes: None,
             read_large_value: large_value::no_catalog(),
             secret_caches: Arc::default(),
+            residents: Arc::default(),
             terminal: None,
         }
     }

@@ -142,7 +142,8 @@ impl Trial<'_> {
             Some(content) => content.is_available(),
             None => is_restorable || charge(&self.step.written_bytes, file.size),
         });
-        let disposable = (!self.is_in_place()).then_some(self.project);
+        let is_private = self.workspaces.resident_with_directory(self.start.fence).is_none();
+        let disposable = (is_private && !self.is_in_place()).then_some(self.project);
         self.store_files(writer, &files, &published, disposable)
     }
 

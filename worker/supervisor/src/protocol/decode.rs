@@ -16,6 +16,9 @@ impl<'a> Request<'a> {
             kind::LOCK => read_lock(&mut fields),
             kind::SECRETS => read_secrets(&mut fields),
             kind::FORK => read_fork(&mut fields),
+            kind::RESIDENT => read_resident(&mut fields),
+            kind::AWAIT_RELEASED => fields.u64().map(|fence| Request::AwaitReleased { fence }),
+            kind::RELEASE_POOL => fields.u64().map(|pool| Request::ReleasePool { pool }),
             kind::SPAWN => read_spawn(&mut fields).map(Request::Spawn),
             kind::STOP => read_stop(&mut fields),
             kind::KILL => fields.u64().map(|fence| Request::Kill { fence }),
@@ -42,6 +45,7 @@ impl<'a> Event<'a> {
             kind::DEQUEUED => fields.u64().map(|fence| Event::Dequeued { fence }),
             kind::REJECTED => read_rejected(&mut fields),
             kind::TASK_LIST => read_task_list(&mut fields).map(Event::TaskList),
+            kind::POOL_RELEASED => fields.u64().map(|pool| Event::PoolReleased { pool }),
             kind::FORK_UNAVAILABLE => std::str::from_utf8(fields.rest())
                 .ok()
                 .map(|reason| Event::ForkUnavailable { reason }),
@@ -95,6 +99,10 @@ fn read_fork<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     let (fence, environment) = (fields.u64()?, fields.u32()?);
     let (changes, argv) = (fields.strings()?, fields.strings()?);
     Some(Request::Fork { fence, environment, changes, argv })
+}
+
+fn read_resident<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
+    Some(Request::Resident { fence: fields.u64()?, pool: fields.u64()? })
 }
 
 fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {

@@ -58,6 +58,16 @@ impl RequestBatch {
                     put_strings(out, argv);
                 });
             }
+            Request::Resident { fence, pool } => put_frame(&mut self.0, kind::RESIDENT, |out| {
+                out.extend(fence.to_le_bytes());
+                out.extend(pool.to_le_bytes());
+            }),
+            Request::AwaitReleased { fence } => {
+                put_frame(&mut self.0, kind::AWAIT_RELEASED, |out| out.extend(fence.to_le_bytes()));
+            }
+            Request::ReleasePool { pool } => {
+                put_frame(&mut self.0, kind::RELEASE_POOL, |out| out.extend(pool.to_le_bytes()));
+            }
             Request::Spawn(spawn) => {
                 put_frame(&mut self.0, kind::SPAWN, |out| put_spawn(out, &spawn))
             }
@@ -143,6 +153,9 @@ impl EventBatch {
             }),
             Event::TaskList(tasks) => {
                 put_frame(&mut self.0, kind::TASK_LIST, |out| put_task_list(out, tasks))
+            }
+            Event::PoolReleased { pool } => {
+                put_frame(&mut self.0, kind::POOL_RELEASED, |out| out.extend(pool.to_le_bytes()));
             }
             Event::ForkUnavailable { reason } => {
                 put_frame(&mut self.0, kind::FORK_UNAVAILABLE, |out| {

@@ -10,14 +10,18 @@ Names that start with `_` are not keyword arguments:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
-from dagmar.runtime import data
+from dagmar.runtime import data, values
 from dagmar.runtime.parameters import INPUTS
 
 POSITIONAL = "_args"
 CONSTRUCTOR_PREFIX = "_init_"
 FUNCTION = "_function"
+
+#: The instances and by-value functions of this process, by what they were made from.
+_LOADED: dict[tuple[type | None, str], Any] = {}
 
 
 def arguments() -> tuple[list[Any], dict[str, Any]]:
@@ -27,7 +31,43 @@ def arguments() -> tuple[list[Any], dict[str, Any]]:
 
 
 def construct(cls: type) -> Any:
+    """The instance of a class task. A process constructs it once for the same arguments."""
     names = [name for name in INPUTS.all() if name.startswith(CONSTRUCTOR_PREFIX)]
+    return _once(cls, names, lambda: _new_instance(cls, names))
+
+
+def load(command: Any) -> Any:
+    """What a step with this command calls: a function, or the instance of a class."""
+    if command is by_value:
+        command = _once(None, [FUNCTION], lambda: _load(FUNCTION))
+    return construct(command) if isinstance(command, type) else command
+
+
+def unload() -> None:
+    """Drops all instances, so that their finalizers run while the interpreter is intact."""
+    _LOADED.clear()
+
+
+def _once(cls: type | None, names: list[str], create: Callable[[], Any]) -> Any:
+    key = cls, _describe(names)
+    if key not in _LOADED:
+        _LOADED[key] = create()
+    return _LOADED[key]
+
+
+def _describe(names: list[str]) -> str:
+    """The stored values of parameters, and of those that their expressions may refer to."""
+    found: dict[str, str] = {}
+    pending = list(names)
+    while pending:
+        if (name := pending.pop()) not in found:
+            text = found[name] = repr(INPUTS.get(name))
+            if values.EXPRESSION_KEY in text:
+                pending += [other for other in INPUTS.all() if repr(other) in text]
+    return repr(found)
+
+
+def _new_instance(cls: type, names: list[str]) -> Any:
     keywords = {name.removeprefix(CONSTRUCTOR_PREFIX): name for name in names}
     positional = _load(keywords[POSITIONAL]) if POSITIONAL in keywords else []
     public = {key: _load(name) for key, name in keywords.items() if not key.startswith("_")}
@@ -36,8 +76,7 @@ def construct(cls: type) -> Any:
 
 def by_value(*args: Any, **kwargs: Any) -> Any:
     """The command of a step that has `_function`."""
-    function = _load(FUNCTION)
-    return (construct(function) if isinstance(function, type) else function)(*args, **kwargs)
+    return load(by_value)(*args, **kwargs)
 
 
 def evaluate(value: Any) -> Any:

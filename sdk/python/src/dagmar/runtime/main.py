@@ -9,7 +9,10 @@ if __name__ == "__main__":
     sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _package]
     sys.path.insert(0, os.path.dirname(os.path.dirname(_package)))
 
-    from dagmar.runtime.runner import main
+    if "DAGMAR_RESIDENT" in os.environ:
+        from dagmar.runtime.resident import main
+    else:
+        from dagmar.runtime.runner import main
 
     main()
 elif __name__ == "__mp_main__":

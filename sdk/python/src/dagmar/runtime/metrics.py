@@ -21,7 +21,8 @@ _TRACKED: dict[str, dict[int, Any]] = {}
 
 def track(step: int | str, values: dict[str, Any]) -> None:
     if not _TRACKED:
-        atexit.register(_flush)
+        atexit.unregister(flush)
+        atexit.register(flush)
     for name, value in values.items():
         plain = outputs.to_json(name, value, is_metric=True)
         _TRACKED.setdefault(name.lower(), {})[int(step)] = plain
@@ -38,7 +39,9 @@ def track_environment() -> None:
                 track(step, {name: parameters.parse(text)})
 
 
-def _flush() -> None:
+def flush() -> None:
+    if not _TRACKED:
+        return
     points = _MAX_POINTS
     while True:
         records = [_record(name, series, points) for name, series in _TRACKED.items()]

@@ -58,6 +58,10 @@ class Inputs:
         """False if the value cannot contain `text`. This is much faster than a search in it."""
         return self.has(name) and text in self._texts[self._source(name)]
 
+    def provide(self, text: str) -> None:
+        """Takes the parameters from this JSON text instead of their file."""
+        self._texts["DAGMAR_PARAMETERS"] = text
+
     def clear(self) -> None:
         self._texts.clear()
         self._parsed.clear()
@@ -115,6 +119,13 @@ def set_variable(name: bytes, value: bytes) -> None:
     ENVIRONMENT[name] = value
     if name.startswith(_ENCODED_PREFIXES):
         _BASELINE[name] = value
+
+
+def unset_variable(name: bytes) -> None:
+    """Removes a variable as if the process had started without it."""
+    os.unsetenv(name)
+    ENVIRONMENT.pop(name, None)
+    _BASELINE.pop(name, None)
 
 
 def assign(values: dict[str, Any]) -> None:

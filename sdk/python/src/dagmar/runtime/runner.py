@@ -30,7 +30,11 @@ _LIBRARY_DIR = os.path.dirname(PACKAGE_DIR)
 _SEARCH_PATH_VARIABLE = locations.SEARCH_PATH_VARIABLE.encode()
 
 #: The files that call user code. Tracebacks start below their last frame.
-_CALLERS = (__file__, os.path.join(PACKAGE_DIR, "runtime", "forkserver", "precompiled.py"))
+_CALLERS = (
+    __file__,
+    calls.__file__,
+    os.path.join(PACKAGE_DIR, "runtime", "forkserver", "precompiled.py"),
+)
 
 _SCALAR_TYPES = (type(None), bool, int, float, str)
 
@@ -72,8 +76,13 @@ def main() -> None:
 
     `ALIASES` is the comma-separated `import_as`. Each `NAME=KIND` declares a return value.
     """
-    global has_started
     mode, target, aliases, *arguments = sys.argv[1:]
+    set_up_process(target, aliases)
+    run_step(mode, target, arguments)
+
+
+def set_up_process(target: str, aliases: str) -> None:
+    global has_started
     sys.argv = [target]
     _use_environment()
     snapshot.activate()
@@ -85,14 +94,22 @@ def main() -> None:
 
         install_aliases(aliases.split(","))
     has_started = True
-    preload_file = ENVIRONMENT.pop(b"DAGMAR_AHEAD", None)
-    os.unsetenv(b"DAGMAR_AHEAD")
     if ENVIRONMENT.get(b"MLFLOW_DAGMAR_AUTOLOG") == b"mlflow":
         import mlflow
 
         mlflow.autolog(log_models=False)
+
+
+def run_step(
+    mode: str, target: str, arguments: list[str], load: Callable[[Any], None] | None = None
+) -> None:
+    """Runs a step, and raises `SystemExit` if it fails. `load` gets its function first."""
+    if preload_file := ENVIRONMENT.pop(b"DAGMAR_AHEAD", None):
+        os.unsetenv(b"DAGMAR_AHEAD")
     try:
         try:
+            if load:
+                load(_resolve(target))
             _MODES[mode](target, arguments)
         finally:
             if preload_file and not os.access(preload_file, os.F_OK):

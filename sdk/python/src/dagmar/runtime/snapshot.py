@@ -48,6 +48,12 @@ def activate() -> None:
             install()
 
 
+def end_step() -> None:
+    """The next step of a resident process reports its own programs."""
+    global _has_started_program
+    _has_started_program = False
+
+
 def install() -> None:
     """Installs the hooks, which have no effect before `activate`."""
     global _is_installed

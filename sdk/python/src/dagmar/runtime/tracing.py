@@ -20,6 +20,14 @@ _NAME_BYTES_MAX = 1024
 _ANNOUNCED: set[str] = set()
 
 
+def begin_item(report_path: str) -> None:
+    """Starts a step of a resident process, whose report goes to `report_path`."""
+
+
+def end_item() -> None:
+    """Ends the step of a resident process. Its report is written when this returns."""
+
+
 def ignore_next_call() -> None:
     announce(b"ignore")
 

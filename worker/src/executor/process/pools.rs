@@ -1,0 +1,99 @@
+//! The runner's side of resident processes: their pools at the supervisor, and their GPUs.
+
+use std::sync::MutexGuard;
+
+use dagmar_common::ids::{Fence, RunNo};
+use dagmar_common::lease::StartTrial;
+use dagmar_supervisor::protocol::{Request, RequestBatch};
+use dagmar_supervisor::sync::lock;
+
+use super::TrialRunner;
+use crate::executor::residents::{Assignment, Residents};
+use crate::executor::trials::Trials;
+use crate::stages::Stages;
+use crate::task::resident::resident_function;
+
+/// What happens next to a trial that the agent has admitted.
+pub enum Admitted {
+    Fresh(StartTrial),
+    Resident(Assignment),
+    /// It waits for a resident process, until [`TrialRunner::end_resident_trial`] returns it.
+    Waiting,
+}
+
+impl TrialRunner {
+    /// Decides which process serves a trial.
+    pub fn admit(&self, start: StartTrial, stages: &Stages) -> Admitted {
+        let task = start.task.clone();
+        // A debugger's terminal belongs to one attempt.
+        match resident_function(&task).filter(|_| self.terminal.is_none()) {
+            None => Admitted::Fresh(start),
+            Some(function) => {
+                let assignment = self.residents().admit(start, stages, function);
+                assignment.map_or(Admitted::Waiting, Admitted::Resident)
+            }
+        }
+    }
+
+    /// Removes a trial that waits for a resident process; false if it does not.
+    pub fn withdraw(&self, fence: Fence) -> bool {
+        self.residents().withdraw(fence)
+    }
+
+    /// Frees the resident process of a trial whose files are stored, or that has no outcome.
+    /// Returns the trial that has waited for it.
+    pub fn end_resident_trial(&self, fence: Fence, stages: &Stages) -> Option<Assignment> {
+        let next = self.residents().end(fence, stages);
+        self.send_releases();
+        next
+    }
+
+    /// Ends the resident processes of a function in a run: idle ones now, busy ones after their
+    /// trials.
+    pub fn release_residents(&self, run: RunNo, function: &str) {
+        let busy = self.residents().release(run, function);
+        self.send_all(busy.into_iter().map(|pool| Request::ReleasePool { pool }));
+        self.send_releases();
+    }
+
+    /// Frees the resources of a trial, which idle resident processes may hold, and allocates its
+    /// GPUs. Returns false if too few are free.
+    pub(super) fn allocate(&self, trials: &mut Trials, start: &StartTrial) -> bool {
+        let (fence, task) = (start.fence, &*start.task);
+        if task.placement.amounts.is_empty() {
+            return true;
+        }
+        let mut residents = self.residents();
+        let running = trials.running.iter().map(|(fence, it)| (*fence, &*it.task_and_dir.0));
+        residents.make_room((fence, task), running);
+        trials.release_pools(residents.take_released());
+        match residents.pool_of(fence) {
+            Some(pool) => trials.gpus.allocate_in_pool(fence, task, pool),
+            None => trials.gpus.allocate(fence, task),
+        }
+    }
+
+    pub(super) fn residents(&self) -> MutexGuard<'_, Residents> {
+        lock(&self.residents)
+    }
+
+    fn send_releases(&self) {
+        let released = self.residents().take_released();
+        if !released.is_empty() {
+            let mut trials = self.shared.trials();
+            trials.release_pools(released);
+            self.send(&std::mem::take(&mut trials.pending_requests));
+        }
+    }
+}
+
+/// Sends what the supervisor must know about resident processes before it starts a trial.
+pub(super) fn push_requests(start: &StartTrial, pool: Option<u64>, spawns: &mut RequestBatch) {
+    let fence = start.fence.0;
+    if let Some(pool) = pool {
+        spawns.push(&Request::Resident { fence, pool });
+    }
+    if !start.task.placement.amounts.is_empty() {
+        spawns.push(&Request::AwaitReleased { fence });
+    }
+}

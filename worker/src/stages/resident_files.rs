@@ -1,0 +1,236 @@
+//! The files that stay in place while a resident process lives (decision 0069).
+//!
+//! Where each trial has a copy of the project, the process has one *directory* for all of its
+//! trials, which take turns in it. A trial that needs preparation gets a workspace as usual. The
+//! first such workspace becomes the directory. From later ones, only the files of `catalog` and
+//! `keep` are moved there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use crossbeam_channel::Sender;
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Task;
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::StartTrial;
+use dagmar_storage::tree::{Found, Tree};
+use dagmar_supervisor::sync::lock;
+
+use super::jobs::Job;
+use super::matches::{Match, Matches};
+use super::shared_inputs::InputGuard;
+use super::workspaces::{PreparedWorkspace, Workspaces, single_line};
+use super::{Stages, Workspace, task_directory};
+use crate::run_as;
+use crate::virtual_environment::ResolvedEnvironment;
+
+/// The files of one pool of resident processes. They are given up with this value.
+pub struct ResidentFiles {
+    pub pool: u64,
+    /// None if the trials run in place.
+    pub(super) directory: Option<PathBuf>,
+    /// None until the directory exists.
+    contents: Mutex<Option<Contents>>,
+    /// The files and directories that a constructor was given.
+    inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
+    is_abandoned: AtomicBool,
+    jobs: Sender<Job>,
+}
+
+struct Contents {
+    snapshot: Option<Arc<Tree>>,
+    python: ResolvedEnvironment,
+    /// The patterns of the files that belong to the latest trial.
+    patterns: BTreeSet<String>,
+}
+
+impl ResidentFiles {
+    pub fn has_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
+    /// Whether the directory is in an unknown state, so that no further trial may use it.
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn hold(&self, inputs: Vec<InputGuard>) {
+        lock(&self.inputs).extend(inputs.into_iter().map(|guard| (guard.path.clone(), guard)));
+    }
+
+    pub(super) fn snapshot(&self) -> Option<Arc<Tree>> {
+        lock(&self.contents).as_ref()?.snapshot.clone()
+    }
+
+    /// The virtual environment of a task, if the directory is ready for it as it is.
+    fn ready_for(&self, task: &Task) -> Option<ResolvedEnvironment> {
+        let contents = lock(&self.contents);
+        let Contents { python, patterns, .. } = contents.as_ref()?;
+        let is_ready = patterns.is_empty()
+            && patterns_of(task).is_empty()
+            && task.replay.is_none()
+            && python.as_ref().is_ok_and(|it| it.as_ref().is_none_or(|it| it.is_built));
+        is_ready.then(|| python.clone())
+    }
+}
+
+impl std::fmt::Debug for ResidentFiles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ResidentFiles").field("pool", &self.pool).finish_non_exhaustive()
+    }
+}
+
+impl Drop for ResidentFiles {
+    fn drop(&mut self) {
+        if let Some(directory) = self.directory.take() {
+            // After the end of the worker, the next one removes it.
+            let _ = self.jobs.send(Job::Remove(directory, None));
+        }
+    }
+}
+
+impl Stages {
+    /// Whether a fresh process of this trial would have a workspace.
+    pub fn uses_workspace(&self, start: &StartTrial) -> bool {
+        !self.workspaces.is_in_place(start) && self.needs_preparation(start)
+    }
+
+    pub fn resident_files(&self, pool: u64, has_directory: bool) -> Arc<ResidentFiles> {
+        let directory = || self.workspaces.directory.join(format!("resident-{pool:x}"));
+        Arc::new(ResidentFiles {
+            pool,
+            directory: has_directory.then(directory),
+            contents: Mutex::default(),
+            inputs: Mutex::default(),
+            is_abandoned: AtomicBool::new(false),
+            jobs: self.jobs.clone(),
+        })
+    }
+
+    /// Gives a trial the files of its resident process. Call it before its preparation.
+    pub fn assign_resident(&self, start: &StartTrial, files: &Arc<ResidentFiles>) {
+        self.workspaces.attempts.register(start).resident.get_or_init(|| Arc::downgrade(files));
+    }
+
+    /// The workspace of a trial that can start in the directory of its resident process as it is.
+    pub fn ready_workspace(&self, start: &StartTrial) -> Option<Workspace> {
+        let files = self.workspaces.resident_with_directory(start.fence)?;
+        let python = files.ready_for(&start.task).filter(|_| !self.needs_inputs(start))?;
+        let prepared =
+            PreparedWorkspace { path: PathBuf::new(), copy: None, python: python.into() };
+        let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
+        workspace.resident = Some(files);
+        Some(workspace)
+    }
+
+    /// The workspace of a trial that an earlier daemon started in the directory of a pool.
+    pub fn adopt_resident(&self, start: &StartTrial, pool: u64) -> Workspace {
+        let files = self.resident_files(pool, true);
+        self.assign_resident(start, &files);
+        self.resume_checkpoints(start.fence);
+        let (path, python) = (self.workspaces.workspace_of(start.fence), Box::new(Ok(None)));
+        let prepared = PreparedWorkspace { path, copy: None, python };
+        let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
+        workspace.resident = Some(files);
+        workspace
+    }
+
+    /// Whether it is this trial's turn in the directory of a resident process.
+    pub fn has_resident_directory(&self, fence: Fence) -> bool {
+        self.workspaces.resident_with_directory(fence).is_some()
+    }
+}
+
+impl Workspaces {
+    pub(super) fn resident_with_directory(&self, fence: Fence) -> Option<Arc<ResidentFiles>> {
+        self.attempts.get(fence)?.resident().filter(|files| files.has_directory())
+    }
+
+    /// Moves a prepared trial to the directory of its resident process, if it has one.
+    pub(super) fn move_to_resident(
+        &self,
+        start: &StartTrial,
+        workspace: &mut PreparedWorkspace,
+    ) -> Result<(), Error> {
+        let Some(files) = self.resident_with_directory(start.fence) else { return Ok(()) };
+        let (Some(directory), task) = (&files.directory, &*start.task) else { return Ok(()) };
+        let (previous, patterns) = (lock(&files.contents).take(), patterns_of(task));
+        let snapshot = match previous {
+            None => fs::rename(&workspace.path, directory)
+                .map(|()| workspace.copy.take().map(|copy| copy.snapshot))
+                .map_err(|error| Error::storage("move", &workspace.path, &error)),
+            Some(previous) => {
+                let [from, to] = [&workspace.path, directory].map(|it| task_directory(task, it));
+                let patterns = previous.patterns.union(&patterns);
+                let patterns: Vec<_> = patterns.flat_map(|text| PathPattern::new(text)).collect();
+                // An earlier trial is at fault, so this one is tried again in a new directory.
+                let to_error = |error| Error::new(Code::Storage, single_line(&error));
+                replace_matches(&patterns, &from, &to).map(|()| previous.snapshot).map_err(to_error)
+            }
+        };
+        let snapshot = snapshot.inspect_err(|_| files.abandon())?;
+        let python = self.virtual_environment(task, directory);
+        *workspace.python = python.clone();
+        *lock(&files.contents) = Some(Contents { snapshot, python, patterns });
+        self.begin_checkpoints(start, directory)
+    }
+}
+
+fn patterns_of(task: &Task) -> BTreeSet<String> {
+    task.catalog.get.iter().chain(&task.catalog.put).chain(&task.keep).cloned().collect()
+}
+
+/// Makes the patterns match in `to` what they match in `from`. Directories stay, since the process
+/// may rely on one that it has made.
+fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(), Error> {
+    // An earlier trial may have left links, which root must not follow.
+    let change = |path: &Path, action: &dyn Fn() -> io::Result<()>| {
+        run_as::impersonate(action).map_err(|error| Error::storage("replace", path, &error))
+    };
+    for pattern in patterns {
+        for Match { path, found } in matches(pattern, to)? {
+            let path = to.join(path);
+            if !matches!(found, Found::EmptyDir) {
+                change(&path, &|| remove_if_present(&path))?;
+            }
+        }
+    }
+    for pattern in patterns {
+        for Match { path, found } in matches(pattern, from)? {
+            let (source, target) = (from.join(&path), to.join(&path));
+            change(&target, &|| {
+                if matches!(found, Found::EmptyDir) {
+                    return fs::create_dir_all(&target);
+                }
+                fs::create_dir_all(target.parent().unwrap_or(to))?;
+                fs::rename(&source, &target).or_else(ignore_missing)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// All matches at once, since the caller changes the directory.
+fn matches(pattern: &PathPattern, directory: &Path) -> Result<Vec<Match>, Error> {
+    if !run_as::impersonate(|| directory.is_dir()) {
+        return Ok(Vec::new());
+    }
+    Matches::new(pattern, directory, false)?.collect()
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(ignore_missing)
+}
+
+/// Through a link, one file can match twice.
+fn ignore_missing(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+}

@@ -1,0 +1,37 @@
+//! Which trials a resident process can serve (decision 0069).
+
+use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
+use dagmar_common::scope::Scope;
+use dagmar_common::value::Value;
+
+use super::parameters::Parameters;
+
+/// Names in `with`, as in `sdk/python/src/dagmar/runtime/calls.py`.
+const CONSTRUCTOR_PREFIX: &str = "_init_";
+const FUNCTION: &str = "_function";
+/// The key of a value that is computed from other entries of `with`.
+const EXPRESSION_KEY: &str = "\"dagmar_expression\"";
+
+/// The function of a task that asks for a resident process, and can have one.
+pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
+    let Function::Process(TaskCommand::Python(function)) = &task.function else { return None };
+    let is_possible = || crate::executor::for_task(task).is_direct() && !task.guarantees.exclusive;
+    (function.is_resident && is_possible()).then_some(function)
+}
+
+/// The arguments that a resident process loads once: those of the constructor, a function that is
+/// passed by value, and the values from which these are computed.
+pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
+    let names = || task.arguments.iter().flatten().map(|argument| argument.name());
+    let is_loaded_once = |name: &&str| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION;
+    let (mut found, mut pending) =
+        (Parameters::new(), Vec::from_iter(names().filter(is_loaded_once)));
+    while let Some(name) = pending.pop() {
+        let Some(value) = scope.get(name) else { continue };
+        let json = value.raw_json();
+        if found.insert(name.into(), value.clone()).is_none() && json.contains(EXPRESSION_KEY) {
+            pending.extend(names().filter(|name| json.contains(Value::text(name).raw_json())));
+        }
+    }
+    found
+}

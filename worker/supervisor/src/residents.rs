@@ -1,0 +1,270 @@
+//! Resident processes: each runs one task after another (decision 0069).
+//!
+//! The daemon puts a task into a *pool*. When its CPUs are free, the task goes to an idle process of
+//! that pool. If there is none it starts like any other, and its process joins the pool. A process
+//! keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
+//!
+//! File 3 of the process is a socket. The process answers each task with one byte, its exit code,
+//! and exits at the end of the stream. A further task is a length and a list of strings: the number
+//! of arguments, the arguments (none if they are the same again), and the changes to the
+//! environment. `sdk/python/src/dagmar/runtime/resident.py` is the other side.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, Shutdown};
+
+use crate::control::TaskEnd;
+use crate::environment::{Environment, RESIDENT_VARIABLE, name_of};
+use crate::event_loop::Supervisor;
+use crate::fork_servers::socket_pair;
+use crate::limits::{DRAIN_BYTES_MAX, LAZY_FLUSH_US, RESIDENT_EXIT_GRACE_US};
+use crate::packed::{PackedStrings, PackedView};
+use crate::protocol::{Event, ExitCause, ProcessExit, Stream};
+use crate::spawn::Job;
+use crate::task::Task;
+
+/// A task for a resident process.
+#[derive(Clone, Copy, Debug)]
+pub struct ResidentJob {
+    pub pool: u64,
+    pub fence: u64,
+}
+
+impl ResidentJob {
+    /// The variables of a new process: those of its first task, and its mark.
+    pub fn marked(self, additions: &PackedStrings) -> PackedStrings {
+        let mut marked = additions.clone();
+        marked.push_entry(RESIDENT_VARIABLE, self.fence.to_string().as_bytes());
+        marked
+    }
+}
+
+/// The connection to a resident process.
+pub struct Resident {
+    /// The value of [`RESIDENT_VARIABLE`] in the process and in all that it starts.
+    pub mark: u64,
+    socket: OwnedFd,
+    /// The process's end, which still has a task that the process did not live to read.
+    peer: OwnedFd,
+    /// The rest of a task that did not fit into the socket.
+    unsent: Vec<u8>,
+    /// Whether epoll watches for the socket to become writable.
+    pub awaits_writable: bool,
+    is_dismissed: bool,
+    /// What the latest task was given.
+    environment: Arc<Environment>,
+    additions: PackedStrings,
+    argv: PackedStrings,
+}
+
+impl Resident {
+    /// The connection to the process that `job` is about to start.
+    pub fn new(job: &Job, ResidentJob { fence, .. }: ResidentJob) -> Result<Self, Errno> {
+        let (socket, peer) = socket_pair()?;
+        Ok(Resident {
+            mark: fence,
+            socket,
+            peer,
+            unsent: Vec::new(),
+            awaits_writable: false,
+            is_dismissed: false,
+            environment: job.environment.clone(),
+            additions: job.additions.clone(),
+            argv: job.argv.clone(),
+        })
+    }
+
+    pub fn socket(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+
+    pub fn peer(&self) -> BorrowedFd<'_> {
+        self.peer.as_fd()
+    }
+
+    pub fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Whether the process has not read all of its latest task, and so cannot have run it.
+    pub fn has_unread(&self) -> bool {
+        self.has_unsent() || rustix::io::ioctl_fionread(&self.peer).is_ok_and(|bytes| bytes > 0)
+    }
+
+    pub fn is_dismissed(&self) -> bool {
+        self.is_dismissed
+    }
+
+    /// Tells the process that no task will follow.
+    pub fn dismiss(&mut self) {
+        self.is_dismissed = true;
+        // If this fails, the process is killed at the end of its grace.
+        let _ = rustix::net::shutdown(&self.socket, Shutdown::Write);
+    }
+
+    fn enqueue(&mut self, job: Job) {
+        let argv = if job.argv == self.argv { PackedView::default() } else { job.argv.view() };
+        let shared = |environment| -> PackedView<'_> {
+            let is_same = Arc::ptr_eq(&self.environment, &job.environment);
+            if is_same { PackedView::default() } else { Environment::entries(environment) }
+        };
+        let changes = changes(
+            [shared(&self.environment), self.additions.view()],
+            [shared(&job.environment), job.additions.view()],
+        );
+        let count = format!("{}\0", argv.iter().count());
+        let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        self.unsent.extend((length as u32).to_ne_bytes());
+        parts.iter().for_each(|part| self.unsent.extend_from_slice(part));
+        (self.environment, self.additions, self.argv) = (job.environment, job.additions, job.argv);
+    }
+
+    /// Sends as much as the socket takes.
+    fn send(&mut self) {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        while self.has_unsent() {
+            match rustix::net::send(&self.socket, &self.unsent, flags) {
+                Ok(sent) => drop(self.unsent.drain(..sent)),
+                Err(Errno::INTR) => {}
+                Err(_) => return,
+            }
+        }
+    }
+
+    fn receive_exit_code(&self) -> Option<u8> {
+        let mut code = [0];
+        let received = rustix::net::recv(&self.socket, &mut code, RecvFlags::DONTWAIT);
+        matches!(received, Ok((1, _))).then_some(code[0])
+    }
+}
+
+/// What turns one environment into another: `name=value` sets a variable, and `name` removes one.
+fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings {
+    let old = old.into_iter().flat_map(PackedView::iter).map(|entry| entry.to_bytes());
+    let mut old: HashMap<&[u8], &[u8]> = old.map(|entry| (name_of(entry), entry)).collect();
+    let mut changes = PackedStrings::new();
+    for entry in new.into_iter().flat_map(PackedView::iter).map(|entry| entry.to_bytes()) {
+        if old.remove(name_of(entry)) != Some(entry) {
+            changes.push(entry);
+        }
+    }
+    old.into_keys().for_each(|name| _ = changes.push(name));
+    changes
+}
+
+impl Supervisor {
+    /// Starts the tasks of pools whose CPUs are free. This is done here, and not by a spawn thread,
+    /// so that the end of one task and the start of the next cost one wakeup.
+    pub(crate) fn start_resident_tasks(&mut self, now: u64) {
+        while let Some((job, ResidentJob { pool, fence })) = self.spawners.pop_resident() {
+            let Some(slot) = self.tasks.move_to_idle(job.slot, pool, now) else {
+                self.spawners.start_process(job);
+                continue;
+            };
+            let Some(task) = self.tasks.get_mut(slot) else { continue };
+            let due = task.due();
+            if let Some(process) = &mut task.process {
+                let started = Event::Started(process.started(fence));
+                self.outgoing.push_lazily(&started, now + LAZY_FLUSH_US);
+                if let Some(resident) = &mut process.resident {
+                    resident.enqueue(job);
+                }
+            }
+            self.tasks.set_timer(slot, due);
+            self.send_to_resident(slot);
+        }
+    }
+
+    pub(crate) fn send_to_resident(&mut self, slot: u32) {
+        if let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) {
+            resident.send();
+            self.watch_writable(slot);
+        }
+    }
+
+    /// Ends the task of a resident process, if the process has answered.
+    pub(crate) fn receive_from_resident(&mut self, slot: u32, now: u64) {
+        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(process) = &mut task.process else { return };
+        let is_stopped = process.cause() != ExitCause::Natural;
+        let Some(resident) = &mut process.resident else { return };
+        let Some(code) = resident.receive_exit_code().filter(|_| !task.is_idle) else { return };
+        if is_stopped {
+            // Its helpers got the signal, too. The task ends with the process.
+            return resident.dismiss();
+        }
+        // All that the task wrote is in the pipes by now.
+        for stream in [Stream::Stdout, Stream::Stderr] {
+            self.read_pipe(slot, stream, DRAIN_BYTES_MAX, now);
+            self.unqueue_pipe(slot, stream);
+        }
+        let flush_by = self.flush_by(now);
+        let Some(task) = self.tasks.make_idle(slot) else { return };
+        let (fence, cpu_millis) = (task.fence, std::mem::take(&mut task.cpu_millis));
+        let Some(process) = &mut task.process else { return };
+        process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
+        let exited = process.exited(fence, ProcessExit::Code(code), now);
+        self.report_end_by(TaskEnd::Exited(exited), flush_by);
+        // Before the CPUs are free, so that no task starts that has to wait for this process.
+        self.dismiss_released(now);
+        self.spawners.release(cpu_millis);
+    }
+
+    /// A new daemon knows no pool of its predecessor.
+    pub(crate) fn release_all_pools(&mut self, now: u64) {
+        self.released_pools.extend(self.tasks.iter().filter_map(|task| task.pool));
+        self.dismiss_released(now);
+    }
+
+    /// Dismisses the idle processes of released pools, and reports the pools that are gone.
+    pub(crate) fn dismiss_released(&mut self, now: u64) {
+        if self.released_pools.is_empty() {
+            return;
+        }
+        let mut is_any_exiting = false;
+        for pool in self.released_pools.clone() {
+            let tasks = || self.tasks.iter().filter(|task| task.pool == Some(pool));
+            if tasks().next().is_none() {
+                self.released_pools.remove(&pool);
+                self.outgoing.push(&Event::PoolReleased { pool });
+                continue;
+            }
+            // A task that waits for CPUs would have to start the process again.
+            if tasks().any(|task| task.process.is_none()) {
+                continue;
+            }
+            for slot in self.tasks.idle_slots(pool) {
+                is_any_exiting = true;
+                let Some(task) = self.tasks.get_mut(slot) else { continue };
+                if task.dismiss(now + RESIDENT_EXIT_GRACE_US) {
+                    let due = task.due();
+                    self.tasks.set_timer(slot, due);
+                }
+            }
+        }
+        self.spawners.set_residents_exiting(is_any_exiting);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packed(strings: &[&str]) -> PackedStrings {
+        let mut packed = PackedStrings::new();
+        strings.iter().for_each(|text| assert!(packed.push(text.as_bytes())));
+        packed
+    }
+
+    #[test]
+    fn only_changed_variables_are_sent() {
+        let old = [packed(&["SAME=1", "MOVED=1", "GONE=1"]), packed(&["STEP=a"])];
+        let new = [packed(&["SAME=1", "NEW="]), packed(&["STEP=b", "MOVED=1"])];
+        let found = changes([old[0].view(), old[1].view()], [new[0].view(), new[1].view()]);
+        assert_eq!(found, packed(&["NEW=", "STEP=b", "GONE"]));
+    }
+}
