@@ -101,6 +101,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/parameters.py",
     "runtime/preload.py",
     "runtime/proxy.py",
+    "runtime/resident.py",
     "runtime/runner.py",
     "runtime/snapshot.py",
     "runtime/startup/__init__.py",

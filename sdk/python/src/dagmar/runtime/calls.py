@@ -25,6 +25,9 @@ OUTPUT_VARIABLES = "_outputs"
 #: The instances and by-value functions of this process, by what they were made from.
 _LOADED: dict[tuple[type | None, str], Any] = {}
 
+#: The instances and by-value functions of this process, by what they were made from.
+_LOADED: dict[tuple[type | None, str], Any] = {}
+
 
 def arguments() -> tuple[list[Any], dict[str, Any]]:
     names = [name for name in INPUTS.all() if not INPUTS.is_map_list(name)]
