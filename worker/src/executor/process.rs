@@ -187,6 +187,18 @@ impl TrialRunner {
         std::mem::take(&mut self.leftovers)
     }
 
+    /// Deletes the records of trials whose outcomes were acknowledged.
+    pub fn acknowledge(&self, fences: &[Fence]) {
+        let mut trials = self.shared.trials();
+        for fence in fences {
+            trials.records.acknowledged(*fence);
+            trials.journal.remove(*fence);
+        }
+        if self.outlives_daemon {
+            self.send_all(fences.iter().map(|fence| Request::Acknowledge { fence: fence.0 }));
+        }
+    }
+
     /// Compacts the trial files, dropping ended trials. `is_idle` means that the agent has none.
     pub fn compact(&self, is_idle: bool) -> io::Result<()> {
         self.shared.trials().compact(is_idle)

@@ -27,14 +27,6 @@ _CALLED: set[str] = set()
 _is_resident = False
 
 
-def begin_item(report_path: str) -> None:
-    """Starts a step of a resident process, whose report goes to `report_path`."""
-
-
-def end_item() -> None:
-    """Ends the step of a resident process. Its report is written when this returns."""
-
-
 def ignore_next_call() -> None:
     announce(b"ignore")
 
