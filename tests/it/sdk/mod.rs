@@ -2,4 +2,5 @@
 
 mod project_modules;
 mod python;
+mod resident;
 mod rust;

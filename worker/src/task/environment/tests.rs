@@ -269,6 +269,9 @@ fn reserved_variables_are_never_inherited() {
         let others = [
             "DAGMAR_AHEAD",
             "DAGMAR_TRACED",
+            "DAGMAR_RESIDENT",
+            "DAGMAR_TRACE_REPORT",
+            "DAGMAR_ARGUMENTS",
             "DAGMAR_STATE",
             "DAGMAR_FAILURES",
             "DAGMAR_ENVIRONMENT_REPORT",
