@@ -296,7 +296,7 @@ impl WorkerDriver {
             if self.runner.withdraw(fence) {
                 self.inputs.push(AgentInput::ProcessNotStarted { fence });
             } else if !self.stages.has_resident_directory(fence) {
-                // A trial that has such a directory starts next, and giving it up would end the process.
+                // A trial in such a directory starts next. Giving it up would end the process.
                 self.inputs.extend(self.stages.cancel_preparation(fence));
             }
         }

@@ -1,8 +1,8 @@
 //! The journal of running trials: their start messages, in a file for the next daemon.
 //!
 //! Each record is `segment u32 | length u32 | lines | dagmar.v1.StartTrials`, little-endian. There
-//! is a line `FENCE NAME...` for each trial that has GPUs, and `pool-FENCE ID` for each that runs in
-//! the directory of a resident process. Like a lease stream, the journal defines tasks and
+//! is a line `FENCE NAME...` for each trial that has GPUs, and `pool-FENCE ID` for each that runs
+//! in the directory of a resident process. Like a lease stream, the journal defines tasks and
 //! parameters once and then names them by their slots.
 
 use std::collections::BTreeMap;

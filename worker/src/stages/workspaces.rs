@@ -352,7 +352,7 @@ impl Workspaces {
         let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
         let workspace = ended.workspace.as_ref();
         let snapshot = workspace.and_then(Workspace::snapshot);
-        // The files in the directory of a resident process are still in use, and not all the step's.
+        // A resident process still uses the files in its directory, and not all are the step's.
         let private = workspace.filter(|workspace| workspace.resident.is_none());
         let step = PutSource {
             directory: &ended.directory,

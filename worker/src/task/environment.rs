@@ -190,8 +190,8 @@ impl Environments {
         self.for_trial(start, key, collects_exports)
     }
 
-    /// Like [`prepare`](Self::prepare), for a trial in a resident process. If its arguments fit into
-    /// a variable, it needs neither a file nor an environment of its own.
+    /// Like [`prepare`](Self::prepare), for a trial in a resident process. If its arguments fit
+    /// into a variable, it needs neither a file nor an environment of its own.
     pub fn prepare_resident(
         &mut self,
         start: &StartTrial,

@@ -1,8 +1,8 @@
 //! Resident processes: each runs one task after another (decision 0069).
 //!
-//! The daemon puts a task into a *pool*. When its CPUs are free, the task goes to an idle process of
-//! that pool. If there is none it starts like any other, and its process joins the pool. A process
-//! keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
+//! The daemon puts a task into a *pool*. When its CPUs are free, the task goes to an idle process
+//! of that pool. If there is none it starts like any other, and its process joins the pool. A
+//! process keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
 //!
 //! File 3 of the process is a socket. The process answers each task with one byte, its exit code,
 //! and exits at the end of the stream. A further task is a length and a list of strings: the number
