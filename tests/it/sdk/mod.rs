@@ -3,4 +3,5 @@
 mod programs;
 mod project_modules;
 mod python;
+mod resident;
 mod rust;
