@@ -8,6 +8,9 @@ pub const PIPELINE_FILE_BYTES_MAX: usize = 64 << 20;
 pub const PIPELINE_YAML_NODES_MAX: usize = 4_000_000;
 /// Pipelines with more steps are rejected, each counted as often as its section is used.
 pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
+/// Pipelines are rejected if their Python functions without `with` together see more parameters.
+pub const PYTHON_VISIBLE_VALUES_MAX: usize = 4_000_000;
+
 /// Deeper nesting of YAML is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
 /// Distinct dynamic sections that one step may run. One more fails the step.

@@ -16,7 +16,7 @@ use crate::graph::{Dimension, DimensionValues, ItemSource, MapItems};
 use crate::ids::Digest;
 use crate::limits::{MAP_BATCH_BYTES_MAX, MAP_ITEMS_BYTES_MAX, MATRIX_COMBINATIONS_MAX};
 use crate::value::Value;
-use crate::{json_list, large_value};
+use crate::{json_list, large_value, python_objects};
 
 /// Receives a file with its path in a directory.
 pub type FileVisitor<'a> = dyn FnMut(&Path, &FileContent) -> Result<(), ItemsError> + 'a;
@@ -39,6 +39,11 @@ pub trait ItemCatalog {
 pub enum ItemsError {
     #[error("parameter `{0}` is neither a list nor a directory")]
     NotACollection(String),
+    #[error(
+        "parameter `{0}` is one Python object; declare it with `type: list` under `returns`, so \
+         that its items are stored one by one"
+    )]
+    PythonObject(String),
     #[error("`glob` selects files, but the map does not iterate over a directory")]
     GlobWithoutDirectory,
     #[error("invalid `glob`: {0}")]
@@ -151,7 +156,15 @@ impl ItemsRequest {
             Some(text) => catalog.large_value(text)?,
             None => value.raw_json().to_owned(),
         };
-        if text.starts_with('[') { Ok(text) } else { Err(ItemsError::NotACollection(name.into())) }
+        if text.starts_with('[') {
+            return Ok(text);
+        }
+        let value = Value::from_raw_json(text);
+        match python_objects::with_views(&value).raw_json() {
+            view if view.starts_with('[') => Ok(view.to_owned()),
+            _ if python_objects::is_object(&value) => Err(ItemsError::PythonObject(name.into())),
+            _ => Err(ItemsError::NotACollection(name.into())),
+        }
     }
 
     /// One object for each combination, with its fields in the order of the dimensions.
@@ -230,9 +243,9 @@ impl ListWriter {
     }
 }
 
-/// An item as users see it: each file or directory in it is replaced by its name.
+/// An item as users see it: files and directories by their names, objects by their views.
 pub fn with_names(item: &Value) -> Value {
-    data::replace_references(item, |reference| {
+    data::replace_references(&python_objects::with_views(item), |reference| {
         Some(Value::text(&match reference {
             DataRef::File { name, .. } | DataRef::Dir { name, .. } => display_path(name),
             DataRef::Object { type_name, .. } => format!("<{type_name}>"),

@@ -14,6 +14,7 @@ use crate::data::{self, DataRef, display_path};
 use crate::error::sanitize;
 use crate::large_value;
 use crate::limits::{LARGE_VALUE_BYTES, SUBSTITUTED_BYTES_MAX};
+use crate::python_objects;
 use crate::value::Value;
 
 const OPEN: &str = "${";
@@ -233,6 +234,7 @@ impl<'t> Placeholder<'t> {
         if value.raw_json().len() > SUBSTITUTED_BYTES_MAX {
             return Err(TemplateError::TooLong);
         }
+        let value = python_objects::with_views(&value);
         if name == self.0 || large_value::as_reference(&value).is_some() {
             return Ok(value);
         }

@@ -253,7 +253,7 @@ impl Walk<'_> {
         let mut returns = Vec::new();
         inputs.for_each(&mut |name, rank, value| {
             let is_list = rank & 1 == 1 && value.raw_json().starts_with('[');
-            returns.extend(is_list.then(|| Return::json(name)));
+            returns.extend(is_list.then(|| Return::named(name)));
         });
         (inputs, returns)
     }

@@ -114,6 +114,9 @@ export function describeValue({ kind: outputKind, name = "", json = "null" }) {
     const text = `${plural(Number(words[2]), "file")}, ${describe(words[1], words[3])}`;
     return { kind, name: `${directory || "."}/`, text };
   }
+  if (json.startsWith('{"dagmar_object": ')) {
+    return { kind, name, text: JSON.stringify(JSON.parse(json).dagmar_object) };
+  }
   const data = json.startsWith('{"dagmar_data": ') ? JSON.parse(json) : {};
   if (typeof data.sha256 !== "string") return { kind, name, text: json };
   const files = data.dagmar_data === "dir" ? `/, ${plural(data.files, "file")}` : "";

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{CacheDefaults, Graph, SecretSource};
+use dagmar_common::graph::{CacheDefaults, Graph, SecretSource, ValueDefaults};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
@@ -20,6 +20,7 @@ pub fn compile_section(
     data_folder: Option<String>,
     executor: Option<Plugin>,
     cache_defaults: CacheDefaults,
+    value_defaults: ValueDefaults,
 ) -> Result<Graph, String> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
@@ -29,6 +30,7 @@ pub fn compile_section(
         Arc::new(Configuration::for_dynamic_section(secrets, data_folder, executor));
     report.is_dynamic = true;
     report.cache_defaults = cache_defaults;
+    report.value_defaults = value_defaults;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(describe_first_error(&compiled.diagnostics));
@@ -75,6 +77,7 @@ mod tests {
                 None,
                 None,
                 CacheDefaults::default(),
+                ValueDefaults::default(),
             )
         };
         let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");

@@ -8,6 +8,7 @@ mod step_functions;
 
 use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
 use dagmar_common::ids::{Digest, SectionNo};
+use dagmar_common::markers::has_markers;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::step_path::{format_frame_key, format_step_path};
 use dagmar_common::value::Value;
@@ -76,6 +77,8 @@ pub trait Exporter {
             }
             if parameter.kind.is_data() {
                 reject(PipelineElement::Parameter(parameter.name.clone()), DATA_PARAMETER);
+            } else if parameter.default.as_ref().is_some_and(has_markers) {
+                reject(PipelineElement::Parameter(parameter.name.clone()), UPLOADED_VALUE);
             }
         }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
@@ -125,6 +128,10 @@ const PARAMETER_NAME: Limitation = Limitation {
 const DATA_PARAMETER: Limitation = Limitation {
     reason: "is a `file` or `dir` parameter, which the engine cannot upload or pin",
     help: "type: text    to pass a URL, which a step downloads",
+};
+const UPLOADED_VALUE: Limitation = Limitation {
+    reason: "holds a file, a directory or a large Python object, which the engine cannot upload",
+    help: "create the value in a task, and define tasks at the top level of a module",
 };
 const APPROVAL: Limitation = Limitation {
     reason: "is an approval step",

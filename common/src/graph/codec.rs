@@ -11,7 +11,7 @@ use super::{
     ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
     ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
-    TaskCommand, TaskEnvironment, ValueConversion, secrets,
+    TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -192,6 +192,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
             output_tag: notebook.output_tag.clone(),
             interpreter: notebook.interpreter.clone().unwrap_or_default(),
             import_as: notebook.import_as.clone(),
+            convert_values: notebook.conversion.to_key(),
         }),
         Function::Process(TaskCommand::Python(function)) => Wire::Python(wire::PythonFunction {
             path: function.path.clone(),
@@ -201,11 +202,8 @@ fn task_to_wire(task: &Task) -> wire::Task {
             cold_start: function.cold_start,
             preload: function.preload.clone(),
             reuse: function.is_resident,
-            convert_values: match function.conversion {
-                ValueConversion::Text => None,
-                ValueConversion::All => Some(true),
-                ValueConversion::None => Some(false),
-            },
+            convert_values: function.conversion.to_key(),
+            python_values: function.python_values.clone(),
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
     };
@@ -253,6 +251,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
 
 fn return_to_wire(value: &Return) -> wire::Return {
     let kind = match value.kind {
+        ReturnKind::Value => wire::ReturnKind::Value,
         ReturnKind::Json => wire::ReturnKind::Json,
         ReturnKind::Metric => wire::ReturnKind::Metric,
         ReturnKind::Object => wire::ReturnKind::Object,
@@ -267,6 +266,7 @@ fn return_to_wire(value: &Return) -> wire::Return {
 
 fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
     let kind = match wire::ReturnKind::try_from(message.kind) {
+        Ok(wire::ReturnKind::Value) => ReturnKind::Value,
         Ok(wire::ReturnKind::Json) => ReturnKind::Json,
         Ok(wire::ReturnKind::Metric) => ReturnKind::Metric,
         Ok(wire::ReturnKind::Object) => ReturnKind::Object,
@@ -334,6 +334,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             output_tag: notebook.output_tag,
             interpreter: Some(notebook.interpreter).filter(|path| !path.is_empty()),
             import_as: notebook.import_as,
+            conversion: ValueConversion::from_key(notebook.convert_values),
         })),
         Some(Wire::Python(function)) => Function::Process(TaskCommand::Python(PythonFunction {
             path: function.path,
@@ -343,11 +344,8 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             cold_start: function.cold_start,
             preload: function.preload,
             is_resident: function.reuse,
-            conversion: match function.convert_values {
-                None => ValueConversion::Text,
-                Some(true) => ValueConversion::All,
-                Some(false) => ValueConversion::None,
-            },
+            conversion: ValueConversion::from_key(function.convert_values),
+            python_values: function.python_values,
         })),
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),
@@ -507,6 +505,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             secrets,
             executor,
             cache_defaults,
+            value_defaults,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
             parameter: parameter.clone(),
@@ -517,6 +516,8 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             secrets: secrets::source_to_wire(secrets),
             cache: cache_defaults.cache.as_ref().map(cache_to_wire),
             trace: cache_defaults.trace,
+            convert_values: value_defaults.conversion.to_key(),
+            python_values: value_defaults.python_values.clone(),
         }),
         CompositeMode::Conditional { parameter, branches, has_default } => {
             Mode::Conditional(wire::Conditional {
@@ -575,6 +576,10 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
             cache_defaults: CacheDefaults {
                 cache: dynamic.cache.map(cache_from_wire),
                 trace: dynamic.trace,
+            },
+            value_defaults: ValueDefaults {
+                conversion: ValueConversion::from_key(dynamic.convert_values),
+                python_values: dynamic.python_values,
             },
             executor: dynamic.executor.map(plugin_from_wire).transpose()?,
             secrets: {

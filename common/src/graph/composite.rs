@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::{CacheDefaults, FailureAllowance, MapItems, SecretSource, StepArgument};
+use super::{CacheDefaults, FailureAllowance, MapItems, SecretSource, StepArgument, ValueDefaults};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
 
@@ -44,6 +44,7 @@ pub enum CompositeMode {
         secrets: SecretSource,
         executor: Option<Plugin>,
         cache_defaults: CacheDefaults,
+        value_defaults: ValueDefaults,
         sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if

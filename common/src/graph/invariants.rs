@@ -232,6 +232,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
         output_tag,
         interpreter,
         import_as,
+        conversion: _,
     }) = command
     {
         let texts = [path, output_path, output_tag].into_iter().chain(interpreter);
@@ -249,6 +250,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
             && preload.iter().all(|name| PythonFunction::is_module(name))
             && (PythonFunction::is_path(path)
                 || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
+            && function.python_values.iter().all(|name| PythonFunction::is_identifier(name))
             && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
         return if is_valid { Ok(()) } else { Err("invalid Python function") };
     }

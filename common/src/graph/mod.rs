@@ -57,7 +57,7 @@ pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use task::{
     Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
-    TaskEnvironment, ValueConversion,
+    TaskEnvironment, ValueConversion, ValueDefaults,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use super::Graph;
 use crate::data::DataRef;
+use crate::markers::Marker;
+use crate::python_objects;
 use crate::value::Value;
 
 /// A declared parameter of a pipeline.
@@ -41,9 +43,11 @@ impl ParameterKind {
             Some(b't' | b'f') => ParameterKind::Boolean,
             Some(b'"') => ParameterKind::Text,
             Some(b'[') => ParameterKind::List,
-            Some(b'{') => match DataRef::from_value(value) {
-                Some(DataRef::File { .. }) => ParameterKind::File,
-                Some(DataRef::Dir { .. }) => ParameterKind::Dir,
+            Some(b'{') if python_objects::is_object(value) => ParameterKind::Any,
+            Some(b'{') => match (DataRef::from_value(value), Marker::from_value(value)) {
+                (Some(DataRef::File { .. }), _) => ParameterKind::File,
+                (Some(DataRef::Dir { .. }), _) => ParameterKind::Dir,
+                (_, Some(Marker::Path { kind, .. })) => kind,
                 _ => ParameterKind::Object,
             },
             Some(_) if json.contains(['.', 'e', 'E']) => ParameterKind::Number,
@@ -74,6 +78,10 @@ impl ParameterKind {
     pub fn accepts(self, value: &Value) -> bool {
         match (self, ParameterKind::of(value)) {
             (ParameterKind::Any, _) | (ParameterKind::Number, ParameterKind::Integer) => true,
+            // Only Python knows the type of an object.
+            (declared, ParameterKind::Any) if python_objects::is_object(value) => {
+                !declared.is_data()
+            }
             (declared, found) => declared == found,
         }
     }

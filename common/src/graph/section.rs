@@ -97,6 +97,10 @@ impl Section {
         self.kinds[node.0 as usize]
     }
 
+    pub fn set_kind(&mut self, node: NodeNo, kind: NodeKind) {
+        self.kinds[node.0 as usize] = kind;
+    }
+
     /// Replaces the kind of every node, when the section moves to another graph.
     pub fn map_kinds(&mut self, map: impl Fn(NodeKind) -> NodeKind) {
         self.kinds.iter_mut().for_each(|kind| *kind = map(*kind));

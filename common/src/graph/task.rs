@@ -69,6 +69,15 @@ impl Default for Task {
 }
 
 impl Task {
+    /// None unless the task is a Python function or a notebook.
+    pub fn conversion(&self) -> Option<ValueConversion> {
+        match &self.function {
+            Function::Process(TaskCommand::Python(function)) => Some(function.conversion),
+            Function::Process(TaskCommand::Notebook(notebook)) => Some(notebook.conversion),
+            _ => None,
+        }
+    }
+
     /// Whether the files that the task reads and writes are recorded.
     pub fn is_traced(&self) -> bool {
         self.trace || self.cache.is_some()
@@ -192,16 +201,19 @@ pub struct Return {
 }
 
 impl Return {
-    /// A value of any type that JSON can hold.
-    pub fn json(name: &str) -> Self {
-        Return { name: name.to_owned(), kind: ReturnKind::Json, declared_type: ParameterKind::Any }
+    /// An entry of `returns` that is only a name.
+    pub fn named(name: &str) -> Self {
+        Return { name: name.to_owned(), kind: ReturnKind::Value, declared_type: ParameterKind::Any }
     }
 }
 
 /// How a returned value is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReturnKind {
+    /// As it was returned: JSON if that reads back unchanged, and a pickle otherwise.
     #[default]
+    Value,
+    /// Converted to the closest JSON.
     Json,
     /// A parameter that is also a metric of the step.
     Metric,
@@ -213,6 +225,7 @@ impl ReturnKind {
     /// The keyword in pipeline files.
     pub fn as_str(self) -> &'static str {
         match self {
+            ReturnKind::Value => "value",
             ReturnKind::Json => "json",
             ReturnKind::Metric => "metric",
             ReturnKind::Object => "object",
@@ -342,6 +355,7 @@ pub struct Notebook {
     /// As for a [`PythonFunction`].
     pub interpreter: Option<String>,
     pub import_as: Vec<String>,
+    pub conversion: ValueConversion,
 }
 
 /// A function that an interpreter imports and calls.
@@ -363,6 +377,16 @@ pub struct PythonFunction {
     /// `reuse`: a resident process serves all attempts of this function in a run.
     pub is_resident: bool,
     pub conversion: ValueConversion,
+    /// Under [`ValueConversion::Text`]: the sorted parameters whose values Python code returns.
+    pub python_values: Vec<String>,
+}
+
+/// What a generated section inherits about the values of its Python steps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ValueDefaults {
+    pub conversion: ValueConversion,
+    /// As in a [`PythonFunction`], for the scope around the section.
+    pub python_values: Vec<String>,
 }
 
 /// Which arguments of a function are converted to the types of its annotations.
@@ -375,6 +399,30 @@ pub enum ValueConversion {
     All,
     /// None: `with` holds the exact arguments.
     None,
+}
+
+impl ValueConversion {
+    /// The name that the Python runtime knows.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ValueConversion::Text => "text",
+            ValueConversion::All => "all",
+            ValueConversion::None => "none",
+        }
+    }
+
+    /// The value of `convert_values`.
+    pub fn to_key(self) -> Option<bool> {
+        (self != ValueConversion::Text).then_some(self == ValueConversion::All)
+    }
+
+    pub fn from_key(converts: Option<bool>) -> Self {
+        match converts {
+            None => ValueConversion::Text,
+            Some(true) => ValueConversion::All,
+            Some(false) => ValueConversion::None,
+        }
+    }
 }
 
 impl PythonFunction {

@@ -13,7 +13,9 @@ use crate::code_identity;
 use crate::data::{self, DataRef, display_path};
 use crate::error::Error;
 use crate::graph::Graph;
+use crate::ids::Digest;
 use crate::output::OutputKind;
+use crate::python_objects;
 use crate::step_path::format_step_path;
 use crate::value::Value;
 
@@ -285,6 +287,11 @@ type Attributes = BTreeMap<String, String>;
 /// A value as JSON, in which data is described by its content.
 pub fn describe_value(value: &Value) -> String {
     let described = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
+    // Different objects can have the same view.
+    let described = python_objects::replace_objects(&described, |view, object| {
+        let (view, hash) = (Value::from_raw_json(view).unquoted(), Digest::of(object.as_bytes()));
+        Value::text(&format!("{view} (object {hash:.12})"))
+    });
     described.raw_json().to_owned()
 }
 

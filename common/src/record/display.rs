@@ -6,6 +6,7 @@ use crate::artifact::Artifact;
 use crate::data::{self, DataRef, TreeRef, display_path};
 use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
+use crate::python_objects;
 use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
 use crate::value::Value;
@@ -315,9 +316,10 @@ pub fn format_data(reference: &DataRef) -> String {
     }
 }
 
-/// A value with a description in place of each reference to data.
+/// A value with a description in place of each reference to data, and views of objects.
 pub fn describe_references(value: &Value) -> Value {
-    data::replace_references(value, |reference| Some(Value::text(&format_data(reference))))
+    let value = python_objects::with_views(value);
+    data::replace_references(&value, |reference| Some(Value::text(&format_data(reference))))
 }
 
 /// Describes how much of an attempt's output is missing; empty if it is complete.

@@ -114,6 +114,9 @@ fn describe_condition(
 
 fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     describe_function(&task.function, add);
+    if let Some(converts) = task.conversion().and_then(|conversion| conversion.to_key()) {
+        add("convert_values", converts.to_string());
+    }
     if let Some(arguments) = &task.arguments {
         add("with", format!("{{{}}}", describe_arguments(arguments)));
     }
@@ -194,7 +197,9 @@ fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
 
 fn describe_arguments(arguments: &[StepArgument]) -> String {
     let describe_argument = |argument: &StepArgument| match argument {
-        StepArgument::Value { name, value } => format!("{name}: {}", value.raw_json()),
+        StepArgument::Value { name, value } => {
+            format!("{name}: {}", super::compare::describe_value(value))
+        }
         StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
     };
     arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")

@@ -8,6 +8,7 @@ use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
+use dagmar_common::markers::has_markers;
 use dagmar_common::record::Submission;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUses;
@@ -21,6 +22,12 @@ pub fn check(
     source: &dyn BlobSource,
     find_missing: FindMissing<'_>,
 ) -> Result<(), Error> {
+    if let Some((name, _)) = submission.parameters.iter().find(|(_, value)| has_markers(value)) {
+        let message = format!("parameter {} names data that was not uploaded", sanitize(name));
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("a coordinator does not read paths or list buckets for a submitter")
+            .with_help("submit the run with the command line or the Python API"));
+    }
     // `apply` rejects a malformed graph with a better message.
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|it| it.kind.is_data()) {

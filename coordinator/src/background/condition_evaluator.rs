@@ -215,19 +215,25 @@ fn compute_decision(
                     .map(|value| if value { NodeDecision::True } else { NodeDecision::False })
             })
         }
-        DecisionKind::Section { value, secrets, data_folder, executor, cache_defaults } => {
-            large_value::resolve(value, read)
-                .and_then(|value| {
-                    compile_section(
-                        &value,
-                        secrets.clone(),
-                        data_folder.clone(),
-                        executor.clone(),
-                        cache_defaults.clone(),
-                    )
-                })
-                .and_then(|graph| section_decision(&graph))
-        }
+        DecisionKind::Section {
+            value,
+            secrets,
+            data_folder,
+            executor,
+            cache_defaults,
+            value_defaults,
+        } => large_value::resolve(value, read)
+            .and_then(|value| {
+                compile_section(
+                    &value,
+                    secrets.clone(),
+                    data_folder.clone(),
+                    executor.clone(),
+                    cache_defaults.clone(),
+                    value_defaults.clone(),
+                )
+            })
+            .and_then(|graph| section_decision(&graph)),
         DecisionKind::Items(request) => match request.compute(&catalog) {
             Ok(list) => Ok(NodeDecision::Items(Payload::Inline(list.into_bytes()))),
             Err(error) => Err(error.to_string()),
@@ -291,6 +297,7 @@ mod tests {
             data_folder: None,
             executor: None,
             cache_defaults: Default::default(),
+            value_defaults: Default::default(),
         };
         for kind in [condition("params.large == 1"), section, DecisionKind::Items(items)] {
             assert_eq!(decision_of(kind), NodeDecision::Error("internal error: a bug".into()));

@@ -10,5 +10,6 @@ pub mod environment;
 pub mod maps;
 pub mod mutexes;
 pub mod path_locks;
+pub mod python_values;
 pub mod unreachable_steps;
 pub mod values;

@@ -48,6 +48,7 @@ use crate::run_as::RunAs;
 use crate::stages::{Stages, StorageSettings, single_line};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::secrets;
+use crate::task::thread_counts;
 use crate::trial_records::{self, Leftovers};
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
@@ -466,7 +467,10 @@ fn inherited_variables() -> Vec<(OsString, OsString)> {
         "OTEL_TRACES_EXPORTER",
         "OTEL_SDK_DISABLED",
     ];
-    variables(INHERITED)
+    let is_thread_count =
+        |(name, _): &(OsString, OsString)| thread_counts::is_variable(name.as_encoded_bytes());
+    let counts = thread_counts::own_environment().filter(is_thread_count);
+    variables(INHERITED).into_iter().chain(counts).collect()
 }
 
 /// The values of those of `names` that are set in this process.

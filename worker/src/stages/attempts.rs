@@ -15,6 +15,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::large_value;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
+use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::template::Template;
 use dagmar_common::value::Value;
@@ -27,6 +28,7 @@ use tracing::warn;
 use super::cache::Miss;
 use super::data_socket::DataSocket;
 use super::environment_records::Recording;
+use super::returned_paths::ReturnedPaths;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
 use crate::task::parameters::{self, Parameters};
@@ -44,6 +46,10 @@ pub const PUT_LINKS_SUBDIR: &str = ".dagmar/put";
 /// In a scratch directory: the paths of all data of a step that may run on another host, from which
 /// the worker's socket is out of reach. A JSON list of replies like those of the socket.
 const PROVIDED_FILE: &str = ".dagmar/provided.json";
+
+/// In a scratch directory: the parameters of which the step is given views, as they are. Notebooks
+/// and Python scripts read the objects from here.
+const OBJECTS_FILE: &str = ".dagmar/objects.json";
 
 const SCRATCH_MODE: u32 = 0o700;
 const FREE_PREFIX: &str = "free-";
@@ -79,6 +85,7 @@ pub struct AttemptTable {
     free: Mutex<Vec<PathBuf>>,
     /// None if it cannot be opened.
     socket: OnceLock<Option<DataSocket>>,
+    pub(super) returned_paths: ReturnedPaths,
 }
 
 /// The executor's access to the attempts.
@@ -112,8 +119,8 @@ impl Attempt {
 
 impl AttemptTable {
     pub fn new(root: PathBuf) -> Self {
-        let (by_fence, free, socket) = Default::default();
-        AttemptTable { root, by_fence, free, socket }
+        let (by_fence, free, socket, returned_paths) = Default::default();
+        AttemptTable { root, by_fence, free, socket, returned_paths }
     }
 
     pub fn get(&self, fence: Fence) -> Option<Arc<Attempt>> {
@@ -265,8 +272,29 @@ impl Workspaces {
         if start.task.environment.executor.is_some() {
             self.provide_without_socket(&attempt, &values)?;
         }
+        if gets_paths(&start.task) {
+            self.provide_objects(&attempt, &values)?;
+        }
         self.substitute(&attempt, values);
         Ok(())
+    }
+
+    fn provide_objects(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
+        let mut objects = values.clone();
+        objects.retain(|_, value| has_views(value));
+        if objects.is_empty() {
+            return Ok(());
+        }
+        let scratch = self.attempts.scratch_dir(attempt.start.fence);
+        let file = scratch.join(OBJECTS_FILE);
+        let write = || {
+            fs::create_dir_all(file.parent().unwrap_or(&scratch))?;
+            fs::write(&file, parameters::file_text(&objects))
+        };
+        let written = self.attempts.create_scratch(&scratch);
+        written
+            .and_then(|()| run_as::impersonate(write))
+            .map_err(|error| Error::storage("write to", &scratch, &error))
     }
 
     /// Refuses a script that would take a list of files for an empty variable.
@@ -360,11 +388,12 @@ pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     has_data
 }
 
-/// Objects count only for a plugin's step; any other asks for them.
+/// Stored objects count only for a plugin's step; any other asks for them.
 fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     let has_plugin = start.task.environment.executor.is_some();
     value.raw_json().starts_with(['{', '['])
         && (data::references_in(value).any(|it| it.name().is_some() || has_plugin)
+            || gets_paths(&start.task) && has_views(value)
             || !large_value::references_in(value).is_empty())
 }
 

@@ -20,6 +20,7 @@ mod project_copy;
 mod project_modules;
 mod replay;
 mod returned_data;
+mod returned_paths;
 mod shared_inputs;
 mod spare_inputs;
 mod unstored_files;

@@ -1,51 +1,32 @@
 //! Stores the files, directories and objects that a step returns, and leaves references in their
 //! place.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::{DataRef, display_path};
+use dagmar_common::data::{DataRef, FileContent, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand,
+    Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand, ValueConversion,
 };
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::OutputValue;
+use dagmar_common::markers::{Marker, has_markers, replace_markers};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
-use dagmar_storage::tree::{Found, Unsupported, Walk};
+use dagmar_storage::tree::{Found, Tree, Unsupported, Walk};
 use serde::Deserialize;
 use serde_json::Value as Json;
 
 use super::attempts::OBJECTS_SUBDIR;
 use super::catalog_put::{OutputWriter, PutSource};
 use super::matches::Match;
+use super::returned_paths::PathOrigin;
 use super::shared_inputs::InputGuard;
-use crate::run_as;
+use super::workspaces::Workspaces;
 use crate::task::secrets::mask_path;
-
-/// The starts of a [`Pickle`] and of a [`ReturnedPath`] as JSON. They cannot occur in a string.
-const MARKER_PREFIXES: [&str; 2] = ["{\"dagmar_pickle\": \"", "{\"dagmar_path\": \""];
-
-/// The value with which a step announces an object in its scratch directory.
-#[derive(Deserialize)]
-struct Pickle {
-    #[serde(rename = "dagmar_pickle")]
-    file: PathBuf,
-    #[serde(rename = "type")]
-    type_name: String,
-}
-
-/// The value with which a step announces a file or directory.
-#[derive(Deserialize)]
-struct ReturnedPath {
-    #[serde(rename = "dagmar_path")]
-    path: PathBuf,
-    kind: String,
-}
-
-fn has_markers(value: &Value) -> bool {
-    MARKER_PREFIXES.iter().any(|prefix| value.raw_json().contains(prefix))
-}
+use crate::{executor, run_as};
 
 /// Whether a task declares that it returns something for the store.
 pub fn returns_data(task: &Task) -> bool {
@@ -65,7 +46,12 @@ pub fn restore_references(
     inputs: &[InputGuard],
     outputs: &mut [OutputValue],
 ) {
-    if inputs.is_empty() {
+    // A function that keeps its values returns a `File` for this, and text stays text.
+    let is_exact = matches!(
+        &task.function,
+        Function::Process(TaskCommand::Python(it)) if it.conversion != ValueConversion::All
+    );
+    if inputs.is_empty() || is_exact {
         return;
     }
     let by_path = inputs.iter().filter_map(|it| Some((it.path.to_str()?, &it.reference))).collect();
@@ -102,6 +88,8 @@ fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKi
 
 /// The step whose outputs name data.
 pub struct Returner<'a> {
+    pub workspaces: &'a Workspaces,
+    pub fence: Fence,
     pub task: &'a Task,
     pub kinds: &'a ParameterKinds,
     pub step: PutSource<'a>,
@@ -110,6 +98,8 @@ pub struct Returner<'a> {
     pub inputs: &'a [InputGuard],
     /// The canonical paths from which data may be returned.
     pub allowed: &'a [PathBuf],
+    /// The listings of input directories that were loaded so far.
+    pub listings: RefCell<HashMap<Digest, Option<Tree>>>,
 }
 
 impl Returner<'_> {
@@ -121,9 +111,8 @@ impl Returner<'_> {
         for OutputValue { key, value, .. } in outputs {
             let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
             if has_markers(value) {
-                let mut json = value.to_json();
-                self.store_markers(writer, name, &mut json)?;
-                *value = Value::from_json(&json);
+                *value =
+                    replace_markers(value, |it, json| self.store_marker(writer, name, it, json))?;
                 continue;
             }
             let kind = declared_kind(self.task, self.kinds, name);
@@ -136,34 +125,35 @@ impl Returner<'_> {
         Ok(())
     }
 
-    fn store_markers(
+    fn store_marker(
         &self,
         writer: &mut OutputWriter<'_>,
         name: &str,
-        json: &mut Json,
-    ) -> Result<(), Error> {
-        let reference = if let Ok(pickle) = Pickle::deserialize(&*json) {
-            self.store_object(writer, name, pickle)?
-        } else if let Ok(ReturnedPath { path, kind }) = ReturnedPath::deserialize(&*json) {
-            let kind = if kind == "dir" { ParameterKind::Dir } else { ParameterKind::File };
-            self.store_path(writer, name, kind, &path)?
-        } else {
-            let mut store = |child| self.store_markers(writer, name, child);
-            return match json {
-                Json::Array(items) => items.iter_mut().try_for_each(&mut store),
-                Json::Object(fields) => fields.values_mut().try_for_each(&mut store),
-                _ => Ok(()),
-            };
-        };
-        *json = reference.to_value().to_json();
-        Ok(())
+        marker: Marker,
+        json: &Json,
+    ) -> Result<DataRef, Error> {
+        // Elsewhere, equal paths can be different files.
+        if executor::for_task(self.task).is_direct()
+            && let Ok(origin) = PathOrigin::deserialize(&json["origin"])
+        {
+            self.workspaces.attempts.returned_paths.claim(self.fence, origin)?;
+        }
+        match marker {
+            Marker::Path { location, kind } => {
+                self.store_path(writer, name, kind, location.as_ref())
+            }
+            Marker::Pickle { file, type_name } => {
+                self.store_object(writer, name, file.as_ref(), type_name)
+            }
+        }
     }
 
     fn store_object(
         &self,
         writer: &mut OutputWriter<'_>,
         name: &str,
-        Pickle { file, type_name }: Pickle,
+        file: &Path,
+        type_name: String,
     ) -> Result<DataRef, Error> {
         let Some(file) = file.file_name() else {
             return Err(Error::new(Code::BadProject, format!("`{name}` is not a valid object")));
@@ -230,7 +220,9 @@ impl Returner<'_> {
         let disposable = if is_in_scratch { Some(self.scratch) } else { self.step.disposable };
         let step = PutSource { disposable, ..self.step };
         if !is_dir {
-            return Ok(DataRef::File { name, content: writer.put_file(&location, &step, false)? });
+            let stored = self.content_in_input(&given);
+            let content = stored.map_or_else(|| writer.put_file(&location, &step, false), Ok)?;
+            return Ok(DataRef::File { name, content });
         }
         let (mut walk, allowed) = (Walk::new(&location), self.allowed.to_vec());
         walk.excluded = &[".dagmar"];
@@ -241,6 +233,17 @@ impl Returner<'_> {
             .map(|found| found.map(|(path, found)| Match { path: base.join(path), found }));
         let step = PutSource { directory: location.parent().unwrap_or(&location), ..step };
         Ok(DataRef::Dir { name, tree: writer.put_tree(base, matches, &step, false)?.reference })
+    }
+
+    /// A file in an input directory is stored already.
+    fn content_in_input(&self, path: &Path) -> Option<FileContent> {
+        self.inputs.iter().find_map(|input| {
+            let DataRef::Dir { tree, .. } = &input.reference else { return None };
+            let inner = path.strip_prefix(&input.path).ok()?;
+            let mut listings = self.listings.borrow_mut();
+            let load = || Tree::load_root(self.workspaces, tree.root).ok();
+            listings.entry(tree.root).or_insert_with(load).as_ref()?.resolve_file(inner).cloned()
+        })
     }
 
     /// The canonical form of a returned path, if the step may return it.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use dagmar_common::data::{self, DataRef, FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use dagmar_common::python_objects;
 use dagmar_common::value::Value;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{
@@ -112,9 +113,9 @@ impl SharedInputs {
         Some(self.root.join(key_of(reference)).join(text_name(reference.name()?)))
     }
 
-    /// Replaces the references to files and directories by their paths.
+    /// Replaces the references to files and directories by their paths, and objects by views.
     pub fn with_paths(&self, value: &Value) -> Value {
-        data::replace_references(value, |reference| {
+        data::replace_references(&python_objects::with_views(value), |reference| {
             Some(Value::text(&self.path_of(reference)?.to_string_lossy()))
         })
     }

@@ -372,12 +372,15 @@ impl Workspaces {
                 let allowed: Vec<_> =
                     own.chain(own_scratch.clone()).chain(input_paths.iter().cloned()).collect();
                 Returner {
+                    workspaces: self,
+                    fence: outcome.fence,
                     task,
                     kinds,
                     step,
                     scratch: &scratch,
                     inputs: &inputs,
                     allowed: &allowed,
+                    listings: Default::default(),
                 }
                 .store(&mut writer, &mut outcome.outputs)?;
             }

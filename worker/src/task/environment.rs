@@ -28,6 +28,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
 use super::python::STARTUP_DIR;
+use super::thread_counts::ThreadCounts;
 use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, parameters};
 use crate::remove_dir::remove_all;
@@ -80,6 +81,7 @@ pub struct Environments {
     /// Whether tracing is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
+    thread_counts: ThreadCounts,
 }
 
 struct SharedEnvironment {
@@ -123,7 +125,9 @@ impl Environments {
         let mut entries = PackedStrings::new();
         let (mut is_buffering_chosen, mut is_traced) = (false, false);
         let mut python_path = OsString::new();
+        let mut thread_counts = ThreadCounts::default();
         for (name, value) in inherited {
+            thread_counts.observe(&name, &value);
             is_buffering_chosen |= name == PYTHON_UNBUFFERED;
             is_traced |= name == trace_ids::ENDPOINT || name == trace_ids::TRACES_ENDPOINT;
             if name == PYTHON_PATH {
@@ -135,6 +139,7 @@ impl Environments {
                 entries.push(&[name.as_bytes(), b"=", value.as_bytes()].concat());
             }
         }
+        thread_counts.add_base(&mut entries);
         if !is_buffering_chosen {
             entries.push_entry(PYTHON_UNBUFFERED, b"1");
         }
@@ -158,6 +163,7 @@ impl Environments {
             attempts: None,
             is_traced,
             is_on_cluster: false,
+            thread_counts,
         }
     }
 
@@ -215,6 +221,7 @@ impl Environments {
             shared.id
         });
         let mut additions = trial_variables(start, &output);
+        self.thread_counts.add_for_task(&start.task, &mut additions);
         if self.is_traced {
             let name = &start.name;
             let parent =

@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_declared_variable_is_an_output_changed_or_not() {
-        let name = |name: &str| Return::json(name);
+        let name = |name: &str| Return::named(name);
         let exports = b"export text='a b'\nexport new='{\"a\":1}'\nexport other=1\nexport unset\n";
         let returns = [name("text"), name("new"), name("unset")];
         let actual = outputs(exports, &test_parameters(), &returns, &kinds()).unwrap();
@@ -307,7 +307,8 @@ mod tests {
     #[test]
     fn a_shell_array_is_rejected() {
         let array = b"declare -ax v=([0]=\"1\" [1]=\"2\")\n";
-        let error = outputs(array, &test_parameters(), &[Return::json("v")], &kinds()).unwrap_err();
+        let error =
+            outputs(array, &test_parameters(), &[Return::named("v")], &kinds()).unwrap_err();
         assert!(error.to_string().starts_with("variable v: shell arrays"), "{error}");
         check(array, &[]);
     }

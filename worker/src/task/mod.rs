@@ -9,5 +9,6 @@ pub mod python;
 pub mod secret_cache;
 pub mod secrets;
 mod shell_words;
+pub mod thread_counts;
 pub mod variables;
 pub mod warm_start;

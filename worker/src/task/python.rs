@@ -8,9 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dagmar_common::graph::{
-    Notebook, ParameterKind, PythonFunction, ReturnKind, Task, ValueConversion,
-};
+use dagmar_common::graph::{Notebook, ParameterKind, PythonFunction, ReturnKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_supervisor::packed::PackedStrings;
 
@@ -64,9 +62,13 @@ const PACKAGE: &[(&str, &str)] = &package![
     "mypy.py",
     "names.py",
     "runtime/__init__.py",
+    "runtime/attempt.py",
+    "runtime/by_value.py",
     "runtime/calls.py",
+    "runtime/cancellation.py",
     "runtime/catalog.py",
     "runtime/coercion.py",
+    "runtime/command_line.py",
     "runtime/data.py",
     "runtime/environment.py",
     "runtime/forkserver/__init__.py",
@@ -86,8 +88,10 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/outputs.py",
     "runtime/parameters.py",
     "runtime/preload.py",
+    "runtime/results.py",
     "runtime/runner.py",
     "runtime/snapshot.py",
+    "runtime/staging.py",
     "runtime/startup/__init__.py",
     "runtime/startup/_dagmar_imports.py",
     "runtime/startup/encodings.py",
@@ -95,6 +99,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/step_api.py",
     "runtime/tracing.py",
     "runtime/values.py",
+    "runtime/views.py",
     "sdk.py",
 ];
 
@@ -170,14 +175,12 @@ impl PythonSdk {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(PackedStrings, String)> {
-        let mode = match function.conversion {
-            _ if function.is_reducer => "reducer",
-            ValueConversion::None => "call",
-            ValueConversion::Text | ValueConversion::All => "function",
-        };
+        let mode = if function.is_reducer { "reducer" } else { "function" };
         let interpreter =
             self.interpreter(function.interpreter.as_deref(), task, directory, environment);
-        let argv = [&function.path, &function.import_as.join(",")];
+        let aliases = function.import_as.join(",");
+        let mut argv = vec![&*function.path, &aliases, function.conversion.as_str()];
+        argv.extend(function.python_values.iter().map(String::as_str));
         self.pack(&interpreter, mode, &argv, task)
     }
 
@@ -189,9 +192,11 @@ impl PythonSdk {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(PackedStrings, String)> {
-        let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
+        let Notebook { path, output_path, output_tag, interpreter, import_as, conversion } =
+            notebook;
         let interpreter = self.interpreter(interpreter.as_deref(), task, directory, environment);
-        let argv = [path, &import_as.join(","), output_path, output_tag];
+        let argv: [&str; 5] =
+            [path, &import_as.join(","), output_path, output_tag, conversion.as_str()];
         self.pack(&interpreter, "notebook", &argv, task)
     }
 
@@ -199,7 +204,7 @@ impl PythonSdk {
         &self,
         interpreter: &Path,
         mode: &str,
-        arguments: &[&String],
+        arguments: &[&str],
         task: &Task,
     ) -> Option<(PackedStrings, String)> {
         let mut argv = PackedStrings::new();
@@ -209,10 +214,11 @@ impl PythonSdk {
             && argv.push(mode.as_bytes())
             && arguments.iter().all(|word| argv.push(word.as_bytes()));
         for declared in &task.returns {
-            let kind = match declared.declared_type {
-                ParameterKind::File | ParameterKind::Dir => "path",
-                ParameterKind::List if declared.kind == ReturnKind::Json => "list",
-                _ => declared.kind.as_str(),
+            let kind = match (declared.kind, declared.declared_type) {
+                (_, ParameterKind::File | ParameterKind::Dir) => "path",
+                (ReturnKind::Value, ParameterKind::List) => "list",
+                (ReturnKind::Value, scalar) if scalar != ParameterKind::Any => "json",
+                (kind, _) => kind.as_str(),
             };
             is_valid &= argv.push(format!("{}={kind}", declared.name).as_bytes());
         }

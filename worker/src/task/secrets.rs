@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::graph::{SecretLocation, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{OutputId, OutputKind};
+use dagmar_common::python_objects;
 use dagmar_common::value::Value;
 use dagmar_daemon::subprocess::OUTPUT_BYTES_MAX;
 use dagmar_integrations::secrets::{dotenv, trim_line_end};
@@ -169,7 +170,9 @@ pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
     let masked = masks.mask_str(output.value.raw_json());
     if masked != output.value.raw_json() {
         // A number that is a secret is no number any more.
-        output.value = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
+        let masked = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
+        // The pickle beside a view has the secret too.
+        output.value = python_objects::with_views(&masked);
     }
 }
 

@@ -8,6 +8,8 @@ use dagmar_common::graph::Task;
 use dagmar_common::{parameter, step_metrics};
 use serde_json::{Map, Value as Json};
 
+use super::thread_counts;
+
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
@@ -71,7 +73,7 @@ pub fn is_reserved(name: &str) -> bool {
 
 /// Whether a step needs a variable wherever it runs: in a container, too.
 pub fn is_always_passed(name: &str) -> bool {
-    is_reserved(name) || name == PYTHON_UNBUFFERED
+    is_reserved(name) || name == PYTHON_UNBUFFERED || thread_counts::is_variable(name.as_bytes())
 }
 
 /// The names of a task's `env` and of its secrets.

@@ -13,6 +13,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::environment::{BASE_ID, PYTHON_PATH, with_library};
 use super::python::PythonSdk;
+use super::thread_counts;
 use crate::stages::task_directory;
 use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
@@ -64,7 +65,13 @@ impl ColdSteps {
         if is_copy && interpreter.starts_with(project) {
             return None;
         }
-        let changes = environment_changes(python, &start.task);
+        let mut changes = environment_changes(python, &start.task);
+        // Libraries read these when they are imported.
+        for entry in additions.view().iter().map(|entry| entry.to_bytes()) {
+            if entry.split(|byte| *byte == b'=').next().is_some_and(thread_counts::is_variable) {
+                changes.push(entry);
+            }
+        }
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(

@@ -6,6 +6,7 @@ mod finalizers;
 mod links;
 mod lint;
 mod output_conflicts;
+mod python_values;
 mod references;
 mod symbols;
 
@@ -13,7 +14,7 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
-    Section, SectionBuilder, StepDescription, Task, propagate_between_tasks,
+    Section, SectionBuilder, StepDescription, Task, ValueDefaults, propagate_between_tasks,
 };
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use references::StepReferences;
@@ -48,7 +49,8 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     }
     lowering.section(spec.root, report);
     propagate_between_tasks(&mut lowering.graph.tasks);
-    let graph = lowering.graph.finish();
+    let mut graph = lowering.graph.finish();
+    python_values::annotate(&mut graph, report);
     references::check(&graph, &lowering.references, report);
     graph
 }
@@ -207,6 +209,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             secrets,
             executor,
             cache_defaults,
+            conversion,
         } => {
             let sections = Vec::new();
             CompositeMode::Dynamic {
@@ -216,6 +219,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
                 secrets,
                 executor,
                 cache_defaults,
+                value_defaults: ValueDefaults { conversion, python_values: Vec::new() },
                 sections,
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cel::objects::Key;
 use cel::{Context, Env, ExecutionError, Value};
+use dagmar_common::python_objects::with_views;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::Scope;
 
@@ -61,7 +62,7 @@ fn evaluate(
     let references = &parsed.references;
     let mut parameters: HashMap<Key, Value> = HashMap::new();
     let mut add = |name: &str, value: &dagmar_common::value::Value| {
-        let value = to_cel_value(&value.to_json());
+        let value = to_cel_value(&with_views(value).to_json());
         parameters.insert(Key::from(name.to_owned()), value);
     };
     if references.uses_all_parameters {

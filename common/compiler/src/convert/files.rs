@@ -26,9 +26,9 @@ const PIPELINE_RULES: [Rule; 8] = [
     },
     Rule { summary: "removed `dag:` and moved its keys to the top level", edits: unwrap_dag },
     Rule {
-        summary: "removed `dag:` and moved its keys to the top level; added `import_as` so that \
-                  the old imports work until you change them to `dagmar`",
-        edits: unwrap_dag_with_import_as,
+        summary: "removed `dag:` and moved its keys to the top level; added `import_as` and \
+                  `convert_values`, so that the old imports and conversions keep working",
+        edits: unwrap_dag_with_its_defaults,
     },
     Rule { summary: "renamed `max_attempts` to `retry`", edits: rename_max_attempts },
     Rule { summary: "renamed `max_time` of a step to `timeout`", edits: rename_step_max_time },
@@ -259,10 +259,13 @@ fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     inner.and_then(|inner| unwrap(text, key.span.start as usize, inner)).unwrap_or_default()
 }
 
-fn unwrap_dag_with_import_as(text: &str, root: Map<'_>) -> Vec<Edit> {
+fn unwrap_dag_with_its_defaults(text: &str, root: Map<'_>) -> Vec<Edit> {
     let mut edits = unwrap_dag(text, root);
     if let Some(first) = edits.first_mut() {
-        first.replacement = "import_as: [magnus, runnable]\n".to_owned();
+        let defaults = [("import_as", "[magnus, runnable]"), ("convert_values", "true")];
+        let missing = defaults.iter().filter(|(key, _)| pipeline_of(root).get(key).is_none());
+        let lines: Vec<_> = missing.map(|(key, value)| format!("{key}: {value}\n")).collect();
+        first.replacement = lines.concat();
     }
     edits
 }

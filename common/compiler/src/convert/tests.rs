@@ -45,6 +45,7 @@ dag:
 const CONVERTED: &str = "\
 # Every night.
 import_as: [magnus, runnable]
+convert_values: true
 start_at: begin # the first one
 time_limit: 3600
 steps:

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 pub use code::DiagnosticCode;
 pub(crate) use dagmar_common::error::sanitize;
-use dagmar_common::graph::{CacheDefaults, LocalCapacity};
+use dagmar_common::graph::{CacheDefaults, LocalCapacity, ValueDefaults};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
 use origin::Origins;
@@ -183,6 +183,8 @@ pub(crate) struct Report<'a> {
     pub configuration: Arc<Configuration>,
     /// What the file inherits from the pipeline that includes it, or from `--trace`.
     pub cache_defaults: CacheDefaults,
+    /// What a generated section inherits.
+    pub value_defaults: ValueDefaults,
     /// The remaining budget of steps.
     pub step_budget: usize,
     /// The lines of the program that generated the text.
@@ -210,6 +212,7 @@ impl<'a> Report<'a> {
             lacks_edges: false,
             configuration: Arc::default(),
             cache_defaults: CacheDefaults::default(),
+            value_defaults: ValueDefaults::default(),
             step_budget: PIPELINE_STEPS_MAX,
             origins: Origins::default(),
             nested: Diagnostics::default(),

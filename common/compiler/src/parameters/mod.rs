@@ -71,7 +71,12 @@ pub fn initial_values(
     if inputs.file.is_some() {
         sources::from_file(&source, declared, &mut values, &mut report);
     }
-    sources::from_environment(inputs.environment, declared, &mut values, &mut report);
+    let is_given = |name: &str| {
+        let mut arguments = inputs.arguments.iter().filter_map(|it| it.split_once('='));
+        arguments.any(|(given, _)| given == name)
+            || inputs.values.is_some_and(|values| values.contains_key(name))
+    };
+    sources::from_environment(inputs.environment, &is_given, declared, &mut values, &mut report);
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
     // A parameter with an invalid value is not also reported as missing.

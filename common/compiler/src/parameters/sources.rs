@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::markers::has_markers;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
@@ -57,8 +58,10 @@ pub(super) fn from_file(
 }
 
 /// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
+/// `is_given` says whether a source with higher precedence has a parameter.
 pub(super) fn from_environment(
     environment: &[(String, String)],
+    is_given: &dyn Fn(&str) -> bool,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
@@ -70,6 +73,17 @@ pub(super) fn from_environment(
             let Some(name) = name.filter(|name| parameter::is_name(name)) else { continue };
             let kind = declared.kind_of(&name);
             match kind.parse_variable(text).or_else(|| parse_input(kind, text)) {
+                // The values of an earlier run arrive this way, and anybody may have written them.
+                Some(value) if has_markers(&value) => {
+                    let message = format!(
+                        "parameter {name} names a local file to upload, which a value from an \
+                         earlier run or from the environment may not do"
+                    );
+                    let help = format!("pass the value yourself, with `-p {name}=…`");
+                    if !is_given(&name) {
+                        report.error(DiagnosticCode::ParameterType, None, message).help(help);
+                    }
+                }
                 Some(value) => {
                     values.insert(name.into(), value);
                 }

@@ -1,6 +1,6 @@
 //! The command of a task: a script for a shell, a program with arguments, or a Python function.
 
-use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand};
+use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand, ValueConversion};
 use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
 
 use super::defaults::{Defaults, names_interpreter};
@@ -131,6 +131,7 @@ fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
         cold_start: defaults.cold_start,
         is_resident: defaults.is_resident && !is_reducer,
         conversion: defaults.conversion,
+        python_values: Vec::new(),
         preload: defaults.preload.clone(),
     }))
 }
@@ -159,6 +160,11 @@ fn read_function(
     if let Some(shell) = step.get("shell") {
         let message = "`shell` cannot be used with a Python function";
         report.error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
+    }
+    // Magnus's lambdas set parameters by returning a dictionary.
+    if kind == CommandType::Lambda && defaults.conversion == ValueConversion::Text {
+        let defaults = Defaults { conversion: ValueConversion::All, ..defaults.clone() };
+        return Some(python(path, &defaults, false));
     }
     Some(python(path, defaults, false))
 }

@@ -126,6 +126,7 @@ impl<'t> CompositeReader<'_, 't> {
                 secrets,
                 executor,
                 cache_defaults,
+                conversion: self.defaults.conversion,
             };
             return Some((mode, Vec::new()));
         }

@@ -98,7 +98,7 @@ impl Defaults<'_> {
         }
         if let Some(converts) = fields.get("convert_values").and_then(|field| field.boolean(report))
         {
-            merged.conversion = if converts { ValueConversion::All } else { ValueConversion::None };
+            merged.conversion = ValueConversion::from_key(Some(converts));
         }
         if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
             merged.shell = shell;

@@ -29,6 +29,7 @@ mod unknown_keys;
 
 use dagmar_common::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
+    ValueConversion,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
@@ -151,6 +152,7 @@ pub(crate) enum ModeSpec<'t> {
         executor: Option<Plugin>,
         secrets: SecretSource,
         cache_defaults: CacheDefaults,
+        conversion: ValueConversion,
     },
     Conditional {
         parameter: String,

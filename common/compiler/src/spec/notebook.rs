@@ -45,5 +45,6 @@ pub(crate) fn read(
         output_tag: tag.map_or_else(|| OUTPUT_TAG.to_owned(), |tag| tag.value.to_owned()),
         interpreter: defaults.python.clone(),
         import_as: defaults.import_as.clone(),
+        conversion: defaults.conversion,
     })))
 }

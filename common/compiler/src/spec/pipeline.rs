@@ -84,7 +84,11 @@ fn read_pipeline<'t>(
     let parameters = parameters.map(|field| parameter::read(field, report)).unwrap_or_default();
     let schedule = fields.get("schedule").and_then(|field| schedule::read(field, report));
     let sections = fields.get("sections").and_then(|field| field.map(report));
-    let defaults = if is_magnus { Defaults::magnus() } else { Defaults::default() };
+    let defaults = if is_magnus {
+        Defaults::magnus()
+    } else {
+        Defaults { conversion: report.value_defaults.conversion, ..Defaults::default() }
+    };
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a generated section cannot set its own secrets provider";

@@ -54,7 +54,7 @@ pub(crate) fn check_objects(
 /// Reads `rows`, or `{name: rows, kind: json, type: integer}`.
 fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t str>, Return)> {
     let View::Map(map) = item.value.view() else {
-        return item.text(report).map(|name| (name, Return::json(name.value)));
+        return item.text(report).map(|name| (name, Return::named(name.value)));
     };
     let fields = Fields::read(map, key_tables::RETURN, "`returns`", report);
     let kind =
@@ -87,18 +87,18 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         None => ParameterKind::Any,
     };
     let name = name.text(report)?;
-    Some((name, Return { kind: kind?, declared_type, ..Return::json(name.value) }))
+    Some((name, Return { kind: kind?, declared_type, ..Return::named(name.value) }))
 }
 
 fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let kind = field.text(report)?;
-    let known = [ReturnKind::Json, ReturnKind::Metric, ReturnKind::Object];
+    let known = [ReturnKind::Value, ReturnKind::Json, ReturnKind::Metric, ReturnKind::Object];
     if let Some(known) = known.into_iter().find(|known| known.as_str() == kind.value) {
         return Some(known);
     }
     let message = format!("unknown kind `{}`", sanitize(kind.value));
-    let help = did_you_mean(kind.value, ["json", "object", "metric"]);
-    let help = help.unwrap_or_else(|| "omit `kind` for a JSON value".to_owned());
+    let help = did_you_mean(kind.value, known.map(ReturnKind::as_str));
+    let help = help.unwrap_or_else(|| "omit `kind` to pass on any value".to_owned());
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }

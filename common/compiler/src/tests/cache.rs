@@ -79,6 +79,7 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
         None,
         None,
         cache_defaults.clone(),
+        Default::default(),
     );
     assert_eq!(modes(&section.unwrap()), "a:cache b:-");
 }

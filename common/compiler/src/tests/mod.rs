@@ -9,6 +9,7 @@ mod foreign;
 mod graphs;
 mod keys;
 mod python;
+mod python_values;
 mod random;
 mod references;
 mod rendering;

@@ -24,7 +24,7 @@ fn python_functions_are_recognized_and_validated() {
     };
     let found = |path: &str, python: Option<&str>, returns: &[&str]| {
         let returns: Vec<_> =
-            returns.iter().map(|name| (name.to_string(), ReturnKind::Json)).collect();
+            returns.iter().map(|name| (name.to_string(), ReturnKind::Value)).collect();
         Some((path.to_owned(), python.map(str::to_owned), returns))
     };
     let hello = "examples.simple.hello";
@@ -52,7 +52,7 @@ fn python_functions_are_recognized_and_validated() {
         &[
             "2:32 E0130 `returns` lists `a` twice",
             "2:35 E0122 an entry of `returns` is missing `name`",
-            "2:65 E0127 unknown kind `pickle` (omit `kind` for a JSON value)",
+            "2:65 E0127 unknown kind `pickle` (omit `kind` to pass on any value)",
             "2:74 E0130 invalid parameter name `b c` (names must be at most 255 bytes, without \
              spaces, `=` or control characters)",
         ],

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Parameter, ParameterKind};
+use dagmar_common::graph::ParameterKind;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
 use dagmar_storage::hash_memo::{FileStamp, HashMemo};
@@ -47,7 +47,12 @@ struct ListedFile {
 
 impl LocalInput {
     /// Finds what is wrong with a path, without reading any file.
-    pub fn list(project: &ProjectDir, parameter: &Parameter, given: &str) -> Result<Self, Error> {
+    pub fn list(
+        project: &ProjectDir,
+        parameter: &str,
+        kind: ParameterKind,
+        given: &str,
+    ) -> Result<Self, Error> {
         let (location, given) = (project.root().join(given), sanitize(given));
         let path = location.canonicalize().map_err(|error| match error.kind() {
             ErrorKind::NotFound if given.contains("://") => {
@@ -56,7 +61,7 @@ impl LocalInput {
             }
             ErrorKind::NotFound => Error::new(Code::NotFound, format!("`{given}` does not exist"))
                 .with_detail(format!("relative paths start at {}", display_path(project.root())))
-                .with_help(format!("-p {}=PATH", sanitize(&parameter.name))),
+                .with_help(format!("-p {}=PATH", sanitize(parameter))),
             _ => Error::storage("read", &location, &error),
         })?;
         let metadata = fs::metadata(&path).map_err(read_error(&path))?;
@@ -65,7 +70,7 @@ impl LocalInput {
                 format!("pass a {expected}, or declare the parameter with `type: {kind}`"),
             )
         };
-        let listing = match parameter.kind {
+        let listing = match kind {
             _ if !metadata.is_dir() && !metadata.is_file() => {
                 return Err(Unsupported::Special.error(Path::new(&given)));
             }

@@ -1,14 +1,17 @@
-//! Turns the paths and URLs given for `file` and `dir` parameters into references (decision 0056).
+//! Turns the paths and URLs given for `file` and `dir` parameters into references (decision 0056),
+//! and likewise the markers in any parameter.
 
 mod local;
 mod meter;
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataRef, FileContent, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, Parameter, ParameterKind};
+use dagmar_common::graph::{self, ParameterKind};
+use dagmar_common::markers::{Marker, markers_in, replace_markers};
 use dagmar_compiler::CompiledPipeline;
 use dagmar_storage::bucket;
 use dagmar_storage::tree::{BlobSink, StoredTree, Tree};
@@ -20,6 +23,9 @@ use crate::{ProjectDir, SubmissionBuilder};
 
 /// A smaller file stays in the code snapshot, because it may be a part of the code as well.
 const PROJECT_FILE_BYTES_MAX: u64 = 1_000_000;
+
+/// Further inputs of one parameter stay in the snapshot too, since the context of a run is limited.
+const DATA_PATHS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataMode {
@@ -53,67 +59,113 @@ impl SubmissionBuilder<'_> {
         let declared = graph::decode_parameters(&pipeline.graph)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         // All inputs are listed first, so that no upload precedes an error about a path.
-        let mut inputs = Vec::new();
+        let mut listed = Vec::new();
         for (name, value) in &mut pipeline.parameters {
-            let parameter = declared.iter().find(|it| it.kind.is_data() && it.name == **name);
-            let (Some(parameter), Some(location)) = (parameter, value.as_text()) else { continue };
-            let input = self.list(parameter, &location).map_err(in_parameter(name))?;
-            let paths = &mut pipeline.context.data_paths;
-            match data_path(self.project, &location) {
-                Some(path) => paths.insert(parameter.name.clone(), path),
-                None => paths.remove(&parameter.name),
+            let name = &**name;
+            let kind = declared.iter().find(|it| it.name == name).map(|it| it.kind);
+            let markers = match (kind.filter(|kind| kind.is_data()), value.as_text()) {
+                (Some(kind), Some(location)) => vec![Marker::Path { location, kind }],
+                _ => markers_in(value),
             };
-            inputs.push((parameter, location, input, value));
+            if !markers.is_empty() {
+                let inputs = self.list(name, &markers).map_err(in_parameter(name))?;
+                self.record_paths(name, &markers, &mut pipeline.context.data_paths);
+                listed.push((name, markers, inputs, value));
+            }
         }
-        for (parameter, location, input, value) in inputs {
-            let reference = self.store(parameter, &location, input, mode);
-            *value = reference.map_err(in_parameter(&parameter.name))?.to_value();
+        for (name, markers, inputs, value) in listed {
+            let references =
+                self.store(name, &markers, inputs, mode).map_err(in_parameter(name))?;
+            let mut references = references.into_iter();
+            let mut next = || references.next().ok_or_else(skipped_upload);
+            *value = match value.as_text() {
+                Some(_) => next()?.to_value(),
+                None => replace_markers(value, |_, _| next())?,
+            };
         }
         Ok(())
     }
 
-    fn list(&self, parameter: &Parameter, location: &str) -> Result<Input, Error> {
-        match (bucket::is_url(location), parameter.kind) {
-            (true, ParameterKind::Dir) => bucket::pin_dir(location).map(Input::BucketDir),
-            (true, _) => bucket::pin_file(location).map(Input::BucketFile),
-            (false, _) => LocalInput::list(self.project, parameter, location).map(Input::Local),
-        }
+    /// The first input of a parameter has its name, and the others `NAME/1` and so on.
+    fn record_paths(&self, name: &str, markers: &[Marker], paths: &mut BTreeMap<String, String>) {
+        let prefix = format!("{name}/");
+        paths.retain(|key, _| key != name && !key.starts_with(&prefix));
+        let found = markers.iter().filter_map(|marker| match marker {
+            Marker::Path { location, .. } => data_path(self.project, location),
+            Marker::Pickle { .. } => None,
+        });
+        let keys = std::iter::once(name.to_owned());
+        let keys = keys.chain((1..DATA_PATHS_MAX).map(|number| format!("{prefix}{number}")));
+        paths.extend(keys.zip(found));
     }
 
+    fn list(&self, parameter: &str, markers: &[Marker]) -> Result<Vec<Input>, Error> {
+        let local = |kind, path: &str| {
+            LocalInput::list(self.project, parameter, kind, path).map(Input::Local)
+        };
+        let list = |marker: &Marker| match marker {
+            Marker::Pickle { file, .. } => local(ParameterKind::File, file),
+            Marker::Path { location, kind } if !bucket::is_url(location) => local(*kind, location),
+            Marker::Path { location, kind: ParameterKind::Dir } => {
+                bucket::pin_dir(location).map(Input::BucketDir)
+            }
+            Marker::Path { location, .. } => bucket::pin_file(location).map(Input::BucketFile),
+        };
+        markers.iter().map(list).collect()
+    }
+
+    /// Stores the inputs of one parameter in one upload.
     fn store(
         &self,
-        parameter: &Parameter,
-        location: &str,
-        input: Input,
+        parameter: &str,
+        markers: &[Marker],
+        inputs: Vec<Input>,
         mode: DataMode,
-    ) -> Result<DataRef, Error> {
-        let name = reference_name(self.project, location).unwrap_or(parameter.name.clone().into());
-        let meter = Meter::new(&self.notices, &parameter.name, mode);
+    ) -> Result<Vec<DataRef>, Error> {
+        let meter = Meter::new(&self.notices, parameter, mode);
         let on_progress = |bytes| meter.advance(bytes);
-        let (mut listed, mut stored) = (Some(input), None);
+        let (mut listed, mut references, mut listings) = (Some(inputs), Vec::new(), Vec::new());
         let mut write = |sink: &mut dyn BlobSink| {
             // A listing can be too large to keep a copy of, and an upload is rarely repeated.
-            let input = listed.take().map_or_else(|| self.list(parameter, location), Ok)?;
-            let name = name.clone();
-            stored = Some(match input {
-                Input::Local(input) => input.store(name, sink, &meter)?,
-                Input::BucketFile(content) => (DataRef::File { name, content }, None),
-                Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
-            });
+            let inputs = listed.take().map_or_else(|| self.list(parameter, markers), Ok)?;
+            references.clear();
+            for (marker, input) in markers.iter().zip(inputs) {
+                let name = match marker {
+                    Marker::Path { location, .. } => reference_name(self.project, location),
+                    Marker::Pickle { .. } => None,
+                };
+                let name = name.unwrap_or_else(|| parameter.into());
+                let (reference, listing) = match input {
+                    Input::Local(input) => input.store(name, sink, &meter)?,
+                    Input::BucketFile(content) => (DataRef::File { name, content }, None),
+                    Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
+                };
+                listings.extend(listing.filter(|_| mode == DataMode::Listings));
+                references.push(match marker {
+                    Marker::Path { .. } => reference,
+                    Marker::Pickle { type_name, .. } => DataRef::Object {
+                        type_name: type_name.clone(),
+                        blob: reference.hash(),
+                        size: reference.size(),
+                    },
+                });
+            }
             Ok(())
         };
         match mode {
             DataMode::Upload => self.service.upload(&on_progress, &mut write)?,
             DataMode::DryRun | DataMode::Listings => write(&mut HashOnly(&on_progress))?,
         }
-        let (reference, listing) =
-            stored.ok_or_else(|| Error::new(Code::Internal, "the service skipped an upload"))?;
-        if let Some(listing) = listing.filter(|_| mode == DataMode::Listings) {
+        for listing in listings {
             self.service
                 .upload(&|_| {}, &mut |sink| listing.clone().store_listing(sink).map(drop))?;
         }
-        Ok(reference)
+        Ok(references)
     }
+}
+
+fn skipped_upload() -> Error {
+    Error::new(Code::Internal, "the service skipped an upload")
 }
 
 fn with_listing(name: PathBuf, stored: StoredTree) -> (DataRef, Option<Tree>) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{CacheDefaults, CompositeMode, SecretSource, Section};
+use dagmar_common::graph::{CacheDefaults, CompositeMode, SecretSource, Section, ValueDefaults};
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
@@ -50,6 +50,7 @@ pub enum DecisionKind {
         data_folder: Option<String>,
         executor: Option<Plugin>,
         cache_defaults: CacheDefaults,
+        value_defaults: ValueDefaults,
     },
 }
 
@@ -70,8 +71,14 @@ impl State {
             return Some(request(DecisionKind::Items(items)));
         }
         if row.awaiting_content.contains(&node) {
-            let CompositeMode::Dynamic { secrets, data_folder, executor, cache_defaults, .. } =
-                &row.composite_at(node)?.mode
+            let CompositeMode::Dynamic {
+                secrets,
+                data_folder,
+                executor,
+                cache_defaults,
+                value_defaults,
+                ..
+            } = &row.composite_at(node)?.mode
             else {
                 return None;
             };
@@ -81,6 +88,7 @@ impl State {
                 data_folder: data_folder.clone(),
                 executor: executor.clone(),
                 cache_defaults: cache_defaults.clone(),
+                value_defaults: value_defaults.clone(),
             }));
         }
         let condition = row.condition(node)?;

@@ -97,6 +97,6 @@ fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
         return Arc::clone(task);
     }
     let lists = list_names(&run.groups.get(frame.group).inputs).into_iter();
-    let returns = lists.map(|name| Return::json(&name));
+    let returns = lists.map(|name| Return::named(&name));
     Arc::new(Task { returns: returns.collect(), ..(**task).clone() })
 }

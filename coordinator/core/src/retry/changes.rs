@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, MapItems, NodeKind, Task,
+    Composite, CompositeMode, Condition, EdgeKind, Function, Graph, MapItems, NodeKind, Task,
+    TaskCommand,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
@@ -378,7 +379,7 @@ impl Comparison<'_> {
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
-            (earlier.function != task.function, "command"),
+            (as_written(&earlier.function) != as_written(&task.function), "command"),
             (earlier.arguments != task.arguments, "`with`"),
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
@@ -525,6 +526,15 @@ fn propagate_downstream(
     }
 }
 
+/// A function without what follows from the steps before it, which have their own reasons.
+fn as_written(function: &Function) -> Function {
+    let mut function = function.clone();
+    if let Function::Process(TaskCommand::Python(python)) = &mut function {
+        python.python_values.clear();
+    }
+    function
+}
+
 /// A composite's mode without its section numbers and the settings that do not affect its frames.
 fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
     let none = SectionNo(0);
@@ -539,9 +549,10 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
             *max_parallel = None;
         }
         CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => *body = none,
-        CompositeMode::Dynamic { sections, cache_defaults, .. } => {
+        CompositeMode::Dynamic { sections, cache_defaults, value_defaults, .. } => {
             sections.clear();
             *cache_defaults = Default::default();
+            value_defaults.python_values.clear();
         }
         CompositeMode::Conditional { branches, .. } => branches.clear(),
     }

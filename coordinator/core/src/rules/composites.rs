@@ -8,6 +8,7 @@ use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, StepArgum
 use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
 use dagmar_common::lease::OutputSource;
 use dagmar_common::map_items::ItemsRequest;
+use dagmar_common::python_objects::with_views;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
@@ -363,7 +364,8 @@ fn initial_frames(
             }
         }
         CompositeMode::Conditional { parameter, branches, has_default } => {
-            let items = scope::find(run, row, parameter).ok_or(EndReason::NoParameter)?;
+            let items =
+                with_views(&scope::find(run, row, parameter).ok_or(EndReason::NoParameter)?);
             let frames = match choose_branch(&items, branches, *has_default) {
                 Some(branch) => InitialFrames::range(branch, branch + 1),
                 None => InitialFrames {
@@ -413,7 +415,7 @@ impl RunTurn<'_> {
         };
         let is_true = |name: &String| {
             scope::find_at_end(self.run, frame, name)
-                .is_some_and(|value| value.raw_json() == "true")
+                .is_some_and(|value| with_views(&value).raw_json() == "true")
         };
         let is_stopped = row.flags.has(FrameFlags::CANCELLED) || row.flags.has(FrameFlags::STOPPED);
         !row.flags.has(FrameFlags::FAILED)

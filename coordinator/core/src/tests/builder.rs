@@ -394,7 +394,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 guarantees: *guarantees,
                 mutex: mutex.clone(),
                 placement: placement.clone(),
-                returns: returns.iter().map(|name| Return::json(name)).collect(),
+                returns: returns.iter().map(|name| Return::named(name)).collect(),
                 ..Task::default()
             };
             graph.tasks.push(task);
@@ -430,6 +430,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     data_folder: None,
                     executor: None,
                     cache_defaults: Default::default(),
+                    value_defaults: Default::default(),
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },

@@ -59,8 +59,8 @@ if TYPE_CHECKING:
         metric,
         pickled,
     )
-    from dagmar.errors import Error, PipelineError
-    from dagmar.files import Dir, File
+    from dagmar.errors import Cancelled, Error, PipelineError
+    from dagmar.files import Dir, File, scratch
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
@@ -79,8 +79,8 @@ _LAZY_EXPORTS = {
         "when",
     ],
     "authoring.scripts": ["notebook", "shell"],
-    "files": ["Dir", "File"],
-    "errors": ["Error", "PipelineError"],
+    "files": ["Dir", "File", "scratch"],
+    "errors": ["Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
     "client.runs": ["Run", "RunFailed"],
@@ -113,6 +113,7 @@ __all__ = [
     "Approval",
     "AsyncPipeline",
     "AsyncPythonTask",
+    "Cancelled",
     "Catalog",
     "Conditional",
     "Dir",
@@ -168,6 +169,7 @@ __all__ = [
     "pipeline",
     "put_in_catalog",
     "put_object",
+    "scratch",
     "set_parameter",
     "shell",
     "start_interactive_session",

@@ -3,41 +3,41 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from pathlib import PosixPath
-from typing import Any, TypeVar
+from collections.abc import Iterable, Iterator
+from functools import cache
+from pathlib import Path, PosixPath
+from typing import Any
 
-from dagmar.runtime.values import PATH_KEY, Encoder, Link
-
-_Self = TypeVar("_Self", bound="DataPath")
+from dagmar.runtime import attempt
+from dagmar.runtime.values import Encoder, Link
 
 
 class DataPath(Link, PosixPath):
     """A path whose content is stored with the run, so that any worker can read it."""
 
-    #: A path would lose one of the slashes in `s3://`.
-    _url: str
-
-    def __new__(cls: type[_Self], *parts: str | os.PathLike[str]) -> _Self:
-        self = super().__new__(cls, *parts)
-        if len(parts) == 1 and "://" in (text := _location(parts[0])):
-            self._url = text
-        return self
-
     def __str__(self) -> str:
-        return getattr(self, "_url", "") or super().__str__()
+        text = super().__str__()
+        # A path has lost one of the slashes in `s3://`.
+        scheme, separator, rest = text.partition(":/")
+        return f"{scheme}://{rest}" if separator and scheme.isalnum() else text
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (str(self),)
 
     def _encode(self, encoder: Encoder) -> Any:
-        location = getattr(self, "_url", "") or os.path.abspath(self)
-        return {PATH_KEY: location, "kind": self._kind()}
+        if "://" in str(self):
+            return encoder.encode_path(str(self), "dir" if isinstance(self, Dir) else "file")
+        # What is on disk decides, because `directory / name` can be either.
+        is_dir = os.path.isdir(self) if os.path.exists(self) else isinstance(self, Dir)
+        return encoder.encode_path(os.path.abspath(self), "dir" if is_dir else "file")
 
-    def _kind(self) -> str:
-        """What is on disk decides, because `directory / name` can be either."""
-        is_dir = self.is_dir() if self.exists() else isinstance(self, Dir)
-        return "dir" if is_dir else "file"
+    @property
+    def parent(self) -> Dir:  # type: ignore[override]
+        return Dir(os.fspath(PosixPath(self).parent))
+
+    def relative_to(self, *other: Any, **options: Any) -> Path:  # type: ignore[override]
+        """The result is a plain path, because it only names the data."""
+        return PosixPath(self).relative_to(*map(PosixPath, other), **options)
 
 
 class File(DataPath):
@@ -52,15 +52,54 @@ class File(DataPath):
 class Dir(DataPath):
     """A directory that a task takes or returns. It is a `pathlib.Path`.
 
-    Return `Dir(path)` to store a directory. A task that takes it gets a read-only copy.
+    Return `Dir(path)` to store a directory. A task that takes it gets a read-only copy. Its entries
+    are listed in the order of their paths, each as a `File` or a `Dir`.
     """
 
     __module__ = "dagmar"
 
-    def glob(self, pattern: str) -> Iterator[File]:  # type: ignore[override]
-        """The files that match a pattern, in the order of their paths."""
-        return (File(path) for path in sorted(PosixPath(self).glob(pattern)) if path.is_file())
+    def glob(self, pattern: str, **options: Any) -> Iterator[File]:  # type: ignore[override]
+        """The entries that match a pattern."""
+        return _entries(self._local().glob(pattern, **options))
+
+    def rglob(self, pattern: str, **options: Any) -> Iterator[File]:  # type: ignore[override]
+        """The entries that match a pattern, at any depth."""
+        return _entries(self._local().rglob(pattern, **options))
+
+    def iterdir(self) -> Iterator[File]:  # type: ignore[override]
+        """The entries of this directory."""
+        return _entries(self._local().iterdir())
+
+    def _local(self) -> PosixPath:
+        if "://" in str(self):
+            raise ValueError(f"{self} can be listed only in a task, or as an argument of a pipeline")
+        return PosixPath(self)
 
 
-def _location(path: str | os.PathLike[str]) -> str:
-    return str(path) if isinstance(path, (str, DataPath)) else ""
+def _entries(paths: Iterable[Path]) -> Iterator[Any]:
+    return ((Dir if path.is_dir() else File)(path) for path in sorted(paths))
+
+
+def scratch(name: str | os.PathLike[str] = "") -> Path:
+    """Returns a path in the private directory of this attempt, and creates its parent directories.
+
+    The directory is removed when the attempt ends; return a `File` or a `Dir` to store a path in
+    it. Outside of a step, it is a temporary directory that lasts until the program ends.
+    """
+    root = attempt.scratch_directory() or _temporary_directory()
+    if os.path.isabs(name) or os.pardir in Path(name).parts:
+        raise ValueError(f"`dg.scratch` takes a name inside of its directory, not `{name}`")
+    path = Path(root, name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+@cache
+def _temporary_directory() -> str:
+    import atexit
+    import shutil
+    import tempfile
+
+    directory = tempfile.mkdtemp(prefix="dagmar-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return directory

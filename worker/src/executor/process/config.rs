@@ -18,6 +18,7 @@ use crate::supervisor::{OnDisconnect, current_exe};
 use crate::task::environment::Environments;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
+use crate::task::thread_counts;
 
 #[derive(Clone)]
 pub struct ExecutorConfig {
@@ -60,7 +61,9 @@ impl ExecutorConfig {
             attempts: None,
             root,
             directory,
-            environment: std::env::vars_os().filter(|(name, _)| name != VISIBLE_GPUS).collect(),
+            environment: thread_counts::own_environment()
+                .filter(|(name, _)| name != VISIBLE_GPUS)
+                .collect(),
             gpus: GpuOffer { names: resources::detect_gpus(), default_visible },
             secrets: Vec::new(),
             supervisor_binary: current_exe(),

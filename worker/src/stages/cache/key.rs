@@ -12,7 +12,7 @@ use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
 use dagmar_common::data;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand,
+    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{OutputValue, StartTrial};
@@ -298,7 +298,13 @@ impl<'a> Trial<'a> {
             return Ok(*hash);
         }
         let identity = data::identity(&self.workspaces.resolve_large_values(value)?);
-        let hash = Digest::of(identity.raw_json().as_bytes());
+        // A function converts the same value only if it was written as text.
+        let is_from_python = matches!(
+            &self.start.task.function,
+            Function::Process(TaskCommand::Python(it)) if it.python_values.iter().any(|it| it == name)
+        );
+        let origin = if is_from_python { "python " } else { "" };
+        let hash = Digest::of([origin, identity.raw_json()].concat().as_bytes());
         lock(&self.step.values).insert(name.into(), (value.clone(), hash));
         Ok(hash)
     }
@@ -361,11 +367,12 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add("interpreter", json!(interpreter));
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {
-            let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
+            let Notebook { path, output_path, output_tag, interpreter, import_as, .. } = notebook;
             add("command", json!(["notebook", path, import_as, output_path, output_tag]));
             add("interpreter", json!(interpreter));
         }
     }
+    add("convert_values", json!(task.conversion().and_then(ValueConversion::to_key)));
     let (environment, catalog) = (&task.environment, &task.catalog);
     for (name, value) in &environment.env {
         if !INJECTED_VARIABLES.contains(&name.as_str()) && !is_ignored(task, name) {

@@ -991,17 +991,18 @@ pub const RETURN: Keys = Keys {
         key("name", Text, "The name of the output.").required(),
         key(
             "kind",
-            OneOf(&["json", "object", "metric"]),
-            "How the value is stored: as JSON, as a pickled Python object in the catalog, or as a \
-             metric.",
+            OneOf(&["value", "json", "object", "metric"]),
+            "How Python's value is stored: as it was returned, converted to JSON, as a pickle in the \
+             catalog, or as JSON that is also a metric.",
         )
-        .default("`json`")
+        .default("`value`")
         .guide("guides/python-steps"),
         key(
             "type",
             Text,
             "The type of the value, with the same names as for a parameter. With `file` or `dir` \
-             the step returns a path, and later steps get a read-only copy. Not allowed with \
+             the step returns a path, and later steps get a read-only copy. With `list` a map can \
+             iterate over any Python collection. Other types convert to JSON. Not allowed with \
              `kind: object`.",
         )
         .default("`any`"),

@@ -93,6 +93,17 @@ def main_script() -> str:
     return _relative(file) if file and not _is_installed(file) else ""
 
 
+def script_module() -> str:
+    """The name under which steps import the script that Python was started with; "" if none."""
+    main = sys.modules.get("__main__")
+    if main is None or not main_script() or is_sdk_code(os.path.abspath(main.__file__ or "")):
+        return ""
+    try:
+        return _module_name(main, "")
+    except PipelineError:
+        return ""
+
+
 def _relative(file: str) -> str:
     """The path relative to the working directory if it is inside, and absolute otherwise."""
     project = os.getcwd() + os.sep

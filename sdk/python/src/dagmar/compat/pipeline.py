@@ -100,6 +100,7 @@ class Pipeline(locations.Located):
         builder = _DocumentBuilder()
         # The compiler expects the location to be the first entry of a mapping.
         keys = {LOCATION_KEY: self.line, **plain({**self._metadata, **self._settings})}
+        keys["convert_values"] = True
         document = {**locations.with_search_path(keys), **builder.steps(self)}
         if builder.sections:
             document["sections"] = builder.sections

@@ -1,6 +1,6 @@
-"""Calls a task of a `@pipeline`, whose `with` holds exactly its arguments (decision 0066).
+"""Calls the function of a step with the parameters that have the names of its arguments.
 
-Names that start with `_` are not keyword arguments:
+The `with` of a task in a `@pipeline` also has names that start with `_` (decision 0066):
 
 - `_args`: the positional arguments, if they cannot all be passed by name.
 - `_init_NAME`: the argument `NAME` of a class task's constructor.
@@ -10,10 +10,19 @@ Names that start with `_` are not keyword arguments:
 
 from __future__ import annotations
 
+import json
+import os
+import sys
+from collections.abc import Callable
+from functools import cache
+from types import FunctionType, MethodType
 from typing import Any
 
-from dagmar.runtime import data
+from dagmar.authoring import locations
+from dagmar.errors import StepError
+from dagmar.runtime import attempt, cancellation, coercion, data, outputs, results
 from dagmar.runtime.parameters import INPUTS
+from dagmar.runtime.values import EXPRESSION_KEY
 
 POSITIONAL = "_args"
 CONSTRUCTOR_PREFIX = "_init_"
@@ -21,25 +30,83 @@ FUNCTION = "_function"
 #: In a notebook step: the variable for each output that has another name.
 OUTPUT_VARIABLES = "_outputs"
 
+#: Result types that are known to be neither awaitables nor generators.
+_PLAIN_TYPES = (type(None), bool, int, float, str, list, dict, tuple)
+#: The code flag of a function with `**kwargs`.
+_CO_VARKEYWORDS = 0x08
+_NO_DEFAULT = object()
 
-def arguments() -> tuple[list[Any], dict[str, Any]]:
-    names = [name for name in INPUTS.all() if not INPUTS.is_map_list(name)]
-    positional = _load(POSITIONAL) if POSITIONAL in names else []
-    return positional, {name: _load(name) for name in names if not name.startswith("_")}
+#: The instances and by-value functions of this process, by what they were made from.
+_LOADED: dict[tuple[type | None, str], Any] = {}
+
+#: The name of an argument, whether it is positional-only, and its default.
+_Argument = tuple[str, bool, Any]
+
+
+def run(function: Any, target: str, returns: results.Returns) -> list[str]:
+    """Calls a function, or an instance of a class. Returns the records of its outputs."""
+    is_by_value, function = function is by_value, load(function)
+    if is_by_value:
+        target = getattr(function, "__qualname__", type(function).__name__)
+    value = _call(function, *_bind(function, target))
+    if isinstance(value, _Yielded):
+        has_events = returns and attempt.conversion != attempt.NONE
+        value = value.return_value([name for name, _ in returns]) if has_events else list(value)
+    return results.of_function(function, value, returns, target)
+
+
+def load(command: Any) -> Any:
+    """What a step with this command calls: a function, or the method of an instance."""
+    if command is by_value:
+        command = _once(None, [FUNCTION], by_value)
+    is_class_task = isinstance(command, type) and _has_call_method(command)
+    return construct(command).__call__ if is_class_task else command
 
 
 def construct(cls: type) -> Any:
-    names = [name for name in INPUTS.all() if name.startswith(CONSTRUCTOR_PREFIX)]
-    keywords = {name.removeprefix(CONSTRUCTOR_PREFIX): name for name in names}
-    positional = _load(keywords[POSITIONAL]) if POSITIONAL in keywords else []
-    public = {key: _load(name) for key, name in keywords.items() if not key.startswith("_")}
-    return cls(*positional, **public)
+    """The instance of a class task. A process constructs it once for the same arguments."""
+
+    def create() -> Any:
+        args, kwargs = _bind(cls, cls.__qualname__, CONSTRUCTOR_PREFIX)
+        return cls(*args, **kwargs)
+
+    declared, _, has_kwargs = _class_signature(cls)
+    names = [_constructor_parameter(cls, name, default) for name, _, default in declared]
+    if attempt.conversion == attempt.NONE:
+        names += [name for name in INPUTS.all() if name.startswith(CONSTRUCTOR_PREFIX)]
+    elif has_kwargs:
+        names += data.names()
+    return _once(cls, [name for name in names if INPUTS.has(name)], create)
 
 
-def by_value(*args: Any, **kwargs: Any) -> Any:
-    """The command of a step that has `_function`."""
-    function = _load(FUNCTION)
-    return (construct(function) if isinstance(function, type) else function)(*args, **kwargs)
+def unload() -> None:
+    """Drops all instances, so that their finalizers run while the interpreter is intact."""
+    _LOADED.clear()
+    _class_signature.cache_clear()
+
+
+def _once(cls: type | None, names: list[str], create: Callable[[], Any]) -> Any:
+    key = cls, _describe(names)
+    if key not in _LOADED:
+        _LOADED[key] = create()
+    return _LOADED[key]
+
+
+def _describe(names: list[str]) -> str:
+    """The stored values of parameters, and of those that their expressions may refer to."""
+    found: dict[str, str] = {}
+    pending = list(names)
+    while pending:
+        if (name := pending.pop()) not in found:
+            text = found[name] = repr(INPUTS.get(name))
+            if EXPRESSION_KEY in text:
+                pending += [other for other in INPUTS.all() if repr(other) in text]
+    return repr(found)
+
+
+def by_value() -> Any:
+    """The command of a step that has `_function`. The step calls what this returns."""
+    return data.load(FUNCTION, is_argument=True)
 
 
 def evaluate(value: Any) -> Any:
@@ -47,5 +114,220 @@ def evaluate(value: Any) -> Any:
     return value
 
 
-def _load(name: str) -> Any:
-    return data.load(name, is_argument=True)
+def _has_call_method(cls: type) -> bool:
+    return any("__call__" in vars(base) for base in cls.__mro__)
+
+
+# Binding the arguments
+
+
+def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict[str, Any]]:
+    """The positional and keyword arguments for a function. `prefix` is that of a constructor."""
+    is_exact = attempt.conversion == attempt.NONE
+    declared, positions, has_kwargs = _signature(function, is_exact)
+    hints = {} if is_exact else coercion.argument_hints(function)
+    args: list[Any] = []
+    if is_exact and INPUTS.has(prefix + POSITIONAL):
+        args = data.load(prefix + POSITIONAL, is_argument=True)
+    namespace: Any = getattr(sys.modules.get("argparse"), "Namespace", _NO_DEFAULT)
+    kwargs: dict[str, Any] = {}
+    remainder = kwargs if has_kwargs else None
+    available, missing = [], []
+    for name, is_positional, default in declared[min(len(args), positions) :]:
+        hint = hints.get(name, Any)
+        parameter = _constructor_parameter(function, name, default) if prefix else name
+        if hint is namespace:
+            kwargs[name] = namespace()
+            remainder = vars(kwargs[name])
+        elif INPUTS.has(parameter):
+            is_null = default is None and INPUTS.get(parameter) is None
+            available.append((name, parameter, Any if is_null else hint, is_positional))
+        elif default is _NO_DEFAULT:
+            missing.append(name)
+    if missing:
+        raise _missing_parameters(missing, target)
+
+    for name, parameter, hint, is_positional in available:
+        value = _argument(parameter, hint, target)
+        if is_positional:
+            args.append(value)
+        else:
+            kwargs[name] = value
+    if remainder is not None:
+        bound, start = {name for name, _, _ in declared}, prefix if is_exact else ""
+        for parameter in data.names():
+            name = parameter.removeprefix(start)
+            is_internal = is_exact and (name.startswith("_") or not parameter.startswith(start))
+            if name not in bound and not is_internal:
+                remainder[name] = data.load(parameter, is_argument=True)
+    return args, kwargs
+
+
+def _constructor_parameter(cls: Any, name: str, default: object) -> str:
+    """The parameter for an argument of a constructor. In a pipeline file, it has the same name."""
+    if attempt.conversion != attempt.NONE:
+        return name
+    prefixed = CONSTRUCTOR_PREFIX + name
+    if INPUTS.has(prefixed):
+        return prefixed
+    declared, _, has_kwargs = _signature(cls.__call__, True)
+    is_for_call = has_kwargs or any(name == other for other, _, _ in declared)
+    return prefixed if is_for_call and default is not _NO_DEFAULT else name
+
+
+@cache
+def _class_signature(cls: type) -> tuple[list[_Argument], int, bool]:
+    return _signature(cls, False)
+
+
+def _signature(function: Any, assumes_kwargs: bool) -> tuple[list[_Argument], int, bool]:
+    """A function's named arguments, how many can be positional, and whether it has `**kwargs`."""
+    plain, skipped = (function.__func__, 1) if type(function) is MethodType else (function, 0)
+    is_plain = type(plain) is FunctionType and not hasattr(plain, "__wrapped__")
+    if is_plain and not hasattr(plain, "__signature__") and plain.__code__.co_argcount >= skipped:
+        # `inspect` gives the same result, but runs so much code that a fork copies 70 pages.
+        code = plain.__code__
+        names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        trailing = plain.__defaults__ or ()
+        defaults = dict(zip(names[code.co_argcount - len(trailing) :], trailing))
+        defaults.update(plain.__kwdefaults__ or {})
+        declared = [
+            (name, index < code.co_posonlyargcount, defaults.get(name, _NO_DEFAULT))
+            for index, name in enumerate(names)
+        ]
+        has_kwargs = bool(code.co_flags & _CO_VARKEYWORDS)
+        return declared[skipped:], code.co_argcount - skipped, has_kwargs
+
+    try:
+        signature = coercion.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        # Functions written in C may have no signature.
+        return [], 0, assumes_kwargs
+    named = [p for p in signature if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    declared = [
+        (p.name, p.kind is p.POSITIONAL_ONLY, _NO_DEFAULT if p.default is p.empty else p.default)
+        for p in named
+    ]
+    positions = sum(p.kind is not p.KEYWORD_ONLY for p in named)
+    return declared, positions, any(p.kind is p.VAR_KEYWORD for p in signature)
+
+
+def _argument(name: str, hint: Any, target: str) -> Any:
+    value = data.load(name, is_argument=True)
+    # Only text is converted. Anything else is passed as it was returned, whatever its annotation.
+    if hint is Any or name in attempt.python_values or data.has_objects(name):
+        return value
+    if outputs.is_model(hint) and not isinstance(value, dict):
+        # Magnus assigns a plain value to the model's field of the same name.
+        value = {name: value}
+    try:
+        return coercion.coerce(value, hint, lambda: INPUTS.literal(name))
+    except Exception as error:
+        shown = json.dumps(INPUTS.get(name), ensure_ascii=False)
+        shown = shown if len(shown) <= 80 else shown[:79] + "…"
+        reason = f"it {error}" if isinstance(error, coercion.CoercionError) else error
+        raise StepError(
+            f"`{target}` expects {coercion.type_name(hint)} for `{name}`, but the parameter is"
+            f" {shown}: {reason}"
+        ) from None
+
+
+def _missing_parameters(names: list[str], target: str) -> StepError:
+    available = ", ".join(sorted(INPUTS.names_for_error())[:20]) or "none"
+    listed = " and ".join(f"`{name}`" for name in names)
+    plural = "s" if len(names) > 1 else ""
+    return StepError(
+        f"`{target}` needs the parameter{plural} {listed}; available parameters: {available}."
+        f" Declare it under `parameters`, pass it with `-p {names[0]}=…`, or list it under"
+        " `returns` in an earlier step"
+    )
+
+
+# Calling it
+
+
+def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Calls a function, and runs the coroutine or generator that it returns to completion."""
+    try:
+        value = function(*args, **kwargs)
+        if type(value) in _PLAIN_TYPES:
+            return value
+
+        import inspect
+
+        if inspect.isawaitable(value) or inspect.isasyncgen(value):
+            import asyncio
+
+            return asyncio.run(_cancellable(value))
+        return list(value) if inspect.isgenerator(value) else value
+    except FileNotFoundError as error:
+        _explain_missing_file(error, [*args, *kwargs.values()])
+        raise
+
+
+def _explain_missing_file(error: FileNotFoundError, arguments: list[Any]) -> None:
+    from dagmar.runtime.staging import is_inside
+
+    for path in (path for argument in arguments for path in results.plain_paths(argument)):
+        is_cause = error.filename is None or is_inside(str(error.filename), path)
+        if is_cause and not os.path.exists(path):
+            sys.stdout.flush()
+            print(
+                f"dagmar: the step received only the path {path}, which does not exist here. To"
+                " pass on the content, use `dg.File(path)` or `dg.Dir(path)` where it comes from",
+                file=sys.stderr,
+            )
+            return
+
+
+async def _cancellable(value: Any) -> Any:
+    return await cancellation.cancellable(_await(value))
+
+
+async def _await(value: Any) -> Any:
+    if not hasattr(value, "__anext__"):
+        return await value
+    items = _Yielded()
+    async for item in value:
+        if _is_event(item):
+            _emit(item)
+        items.append(item)
+    return items
+
+
+class _Yielded(list[Any]):
+    """The items that an asynchronous generator yielded."""
+
+    def return_value(self, names: list[str]) -> Any:
+        """The values of the last event that has all of `names`, or else the list of items.
+
+        An event of the stream's end type takes precedence over later ones.
+        """
+        events = [item for item in self if _is_event(item) and all(name in item for name in names)]
+        end_type = os.environ.get(locations.END_TYPE_VARIABLE)
+        end_events = [event for event in events if event["type"] == (end_type or "done")]
+        if end_type and not end_events:
+            listed = ", ".join(names)
+            raise StepError(f"no event of type `{end_type}` has the return values: {listed}")
+        candidates = end_events or events
+        if not candidates:
+            return list(self)
+        found = tuple(candidates[-1][name] for name in names)
+        return found[0] if len(names) == 1 and attempt.conversion != attempt.ALL else found
+
+
+def _is_event(value: object) -> bool:
+    return isinstance(value, dict) and "type" in value
+
+
+def _emit(event: dict[str, Any]) -> None:
+    """Writes an event to stdout, where `Pipeline.stream` picks it up."""
+    fields = outputs.to_json("event", {name: _event_field(item) for name, item in event.items()})
+    print(outputs.RECORD_SEPARATOR + json.dumps(fields), flush=True)
+
+
+def _event_field(value: object) -> Any:
+    try:
+        return outputs.to_json("event", value)
+    except ValueError:
+        return f"object of type {type(value).__name__}"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import collections.abc
 import json
+import os
 import sys
 import types
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dagmar.runtime.outputs import is_model
@@ -222,14 +224,83 @@ def _to_record(value: Any, cls: Any, literal: LiteralGetter) -> Any:
 
 def argument_hints(function: Any) -> dict[str, Any]:
     """The argument types of a function or class, with string annotations resolved."""
+    hints = {}
+    if type(function) is not types.FunctionType or hasattr(function, "__signature__"):
+        # A class such as a pydantic model has its annotations only there.
+        with suppress(TypeError, ValueError):
+            declared = signature(function).parameters.values()
+            hints = {p.name: p.annotation for p in declared if p.annotation is not p.empty}
     function = function.__init__ if isinstance(function, type) else function  # type: ignore[misc]
-    annotations: dict[str, Any] = getattr(function, "__annotations__", None) or {}
-    if all(hint is None or type(hint) is type for hint in annotations.values()):
-        return annotations
+    annotations = _annotations(function)
+    if not all(hint is None or type(hint) is type for hint in annotations.values()):
+        # Not `get_type_hints(function)`: before Python 3.11, a default of None changes its result.
+        annotations = _resolve_all(annotations, _globals(function))
+    return {**hints, **annotations} if hints else annotations
+
+
+def signature(function: Any) -> Any:
+    """Like `inspect.signature`, also if an annotation has a name that is not defined."""
+    import inspect
+
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def _annotations(function: Any) -> dict[str, Any]:
+    try:
+        return getattr(function, "__annotations__", None) or {}
+    except NameError:
+        # Since Python 3.14 they are evaluated only now.
+        module = __import__("annotationlib")
+        return dict(module.get_annotations(function, format=module.Format.STRING))
+
+
+def _globals(function: Any) -> dict[str, Any]:
     while hasattr(function, "__wrapped__"):
         function = function.__wrapped__
-    # Not `get_type_hints(function)`: before Python 3.11, a default of None changes its result.
-    return _resolve_all(annotations, getattr(function, "__globals__", {}))
+    return getattr(function, "__globals__", {})
+
+
+def with_data_paths(value: Any, function: Any) -> Any:
+    """Turns the paths in a result into a `File` or a `Dir` where the annotation asks for one."""
+    if type(value) in (bool, int, float):
+        return value
+    hint = _annotations(function).get("return")
+    # Resolving is slow, and a lazy import of these classes happens only then.
+    may_be_data = "dagmar.files" in sys.modules or (
+        isinstance(hint, str) and ("File" in hint or "Dir" in hint)
+    )
+    if hint is None or not may_be_data:
+        return value
+    return _to_data_paths(value, hint if type(hint) is type else _resolve(hint, _globals(function)))
+
+
+def _to_data_paths(value: Any, hint: Any) -> Any:
+    if not _mentions_data(hint):
+        return value
+    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    if origin is None:
+        is_path = isinstance(value, (str, os.PathLike)) and not isinstance(value, hint)
+        return hint(os.fspath(value)) if is_path else value
+    if origin in _UNIONS:
+        members = [member for member in args if member is not type(None)]
+        return _to_data_paths(value, members[0]) if len(members) == 1 else value
+    if type(value) is dict and len(args) == 2:
+        return {key: _to_data_paths(item, args[1]) for key, item in value.items()}
+    if type(value) not in (list, tuple):
+        return value
+    hints = args if origin is tuple and len(args) == len(value) and ... not in args else None
+    return type(value)(map(_to_data_paths, value, hints or [args[0]] * len(value)))
+
+
+def _mentions_data(hint: Any) -> bool:
+    data_path = getattr(sys.modules.get("dagmar.files"), "DataPath", ())
+    if typing.get_origin(hint) is None:
+        return isinstance(hint, type) and issubclass(hint, data_path)
+    return any(map(_mentions_data, typing.get_args(hint)))
 
 
 def _field_hints(cls: type) -> dict[str, Any]:

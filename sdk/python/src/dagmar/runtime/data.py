@@ -12,9 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Any, BinaryIO
 
-from dagmar.runtime import objects, values
+from dagmar.runtime import attempt, objects, values
+from dagmar.runtime.attempt import private_directory as private_directory
 from dagmar.runtime.parameters import INPUTS
-from dagmar.runtime.values import PICKLE_KEY, REFERENCE_KEY, references
+from dagmar.runtime.values import REFERENCE_KEY, references
 
 #: For how many seconds a step waits for its worker to restart.
 _RECONNECT_SECONDS = 120
@@ -34,26 +35,9 @@ class _DisconnectedError(Exception):
     """The worker is not there, or has ended in the middle of a request."""
 
 
-def private_directory(name: str) -> str:
-    """A directory for files that the worker reads when the step ends."""
-    return os.path.join(os.environ.get("DAGMAR_SCRATCH", ""), ".dagmar", name)
-
-
-def save_object(name: str, value: object) -> dict[str, str]:
-    """Pickles an object, and returns the value that stands for it in the step's outputs."""
-    directory, file_name = private_directory("objects"), os.urandom(12).hex()
-    os.makedirs(directory, exist_ok=True)
-    with open(os.path.join(directory, file_name), "wb") as file:
-        objects.write(name, value, file)
-    return {PICKLE_KEY: file_name, "type": f"{type(value).__module__}.{type(value).__qualname__}"}
-
-
-def load_assigned(value: Any) -> Any:
-    """The object that `save_object` returned `value` for, or else `value` itself."""
-    if not isinstance(value, dict) or PICKLE_KEY not in value:
-        return value
-    with open(os.path.join(private_directory("objects"), value[PICKLE_KEY]), "rb") as file:
-        return objects.read(file)
+def encoder() -> values.Encoder:
+    """An encoder for the outputs of this step."""
+    return values.Encoder(private_directory("objects"))
 
 
 def load(name: str, is_argument: bool = False) -> Any:
@@ -62,10 +46,24 @@ def load(name: str, is_argument: bool = False) -> Any:
     `is_argument` means that the step's function has not started, so that another worker can take
     the step if this one cannot fetch the data.
     """
-    stored = INPUTS.get(name)
-    if not INPUTS.mentions(name, '"dagmar_'):
-        return stored
+    stored, may_be_encoded = _stored(name)
+    return decode(name, stored, is_argument) if may_be_encoded else stored
+
+
+def decode(name: str, stored: Any, is_argument: bool = False) -> Any:
     return values.decode(stored, _WorkerSource(name, stored, is_argument))
+
+
+def _stored(name: str) -> tuple[Any, bool]:
+    """The encoded value of a parameter, and false if that is certainly the value itself."""
+    stored = INPUTS.get(name)
+    if not attempt.is_function and attempt.scratch_directory():
+        try:
+            with open(private_directory("objects.json"), "rb") as file:
+                return json.load(file)[name], True
+        except (FileNotFoundError, KeyError):
+            pass
+    return stored, INPUTS.mentions(name, '"dagmar_')
 
 
 class _WorkerSource:
@@ -112,14 +110,21 @@ def _provided(value: Any) -> list[tuple[str, Any]]:
 
 def names() -> list[str]:
     """The parameters for code that takes all. An item gets only its own part of a map's data."""
-    return [name for name in INPUTS.all() if not (INPUTS.is_map_list(name) and kinds_in(name))]
+    return [name for name in INPUTS.all() if not (INPUTS.is_map_list(name) and is_encoded(name))]
 
 
-def kinds_in(name: str) -> set[str]:
-    """The kinds of the references in a parameter."""
-    if not INPUTS.mentions(name, REFERENCE_KEY):
-        return set()
-    return {reference[REFERENCE_KEY] for reference in references(INPUTS.get(name))}
+def has_objects(name: str) -> bool:
+    """Whether a parameter has a pickle in it."""
+    if not INPUTS.has(name):
+        return False
+    stored, may_be_encoded = _stored(name)
+    return may_be_encoded and values.has_objects(stored)
+
+
+def is_encoded(name: str) -> bool:
+    """Whether a parameter is anything but plain JSON."""
+    stored, may_be_encoded = _stored(name)
+    return may_be_encoded and '{"dagmar_' in json.dumps(stored)
 
 
 def replace_references(value: Any, replacement: Callable[[dict[str, Any]], Any]) -> Any:
@@ -139,7 +144,8 @@ def _key(reference: dict[str, Any]) -> str:
 def _receive(reply: dict[str, Any], file: BinaryIO | None) -> tuple[str, Any]:
     if file is not None:
         return _key(reply["reference"]), objects.content_of(file)
-    return _key(reply["reference"]), path_in(reply)
+    attempt.inputs.add(path := path_in(reply))
+    return _key(reply["reference"]), path
 
 
 def path_in(reply: dict[str, Any]) -> str:

@@ -12,10 +12,10 @@ import os
 import sys
 from typing import Any, TextIO
 
+from dagmar.errors import StepError
 from dagmar.runtime import data
 from dagmar.runtime.calls import OUTPUT_VARIABLES
 from dagmar.runtime.parameters import INPUTS
-from dagmar.runtime.runner import StepError
 from dagmar.runtime.tracing import IS_TRACED
 
 #: A JSON object of the notebook format: the notebook, a cell or an output.
@@ -37,7 +37,7 @@ def execute(path: str, output_path: str, output_tag: str) -> tuple[dict[str, Any
     plain, objects = {}, {}
     for name in data.names():
         if name.isidentifier() and not keyword.iskeyword(name) and name != OUTPUT_VARIABLES:
-            if data.kinds_in(name):
+            if data.is_encoded(name):
                 objects[name] = data.load(name, is_argument=True)
             else:
                 plain[name] = INPUTS.get(name)

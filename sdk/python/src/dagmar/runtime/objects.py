@@ -9,7 +9,14 @@ from __future__ import annotations
 import os
 import pickle
 import struct
+import sys
+from _thread import _local
+from collections.abc import Callable
+from io import RawIOBase
+from types import FunctionType
 from typing import Any, BinaryIO
+
+from dagmar.authoring import locations
 
 _PART = struct.Struct("<QQ")
 _COUNT = struct.Struct("<Q")
@@ -21,28 +28,41 @@ _OUT_OF_BAND_BYTES_MIN = 4096
 #: Smaller files are read, because each mapping holds a file descriptor.
 _MAPPED_BYTES_MIN = 1 << 20
 
+#: `links` holds those of the pickle that this thread is writing or reading.
+_CURRENT = _local()
 
-def write(name: str, value: object, file: BinaryIO) -> None:
-    """Writes an object to an empty file. `name` identifies it in the error message."""
+
+def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) -> list[Any]:
+    """Writes an object to an empty file, and returns the links that were left out of it.
+
+    `name` identifies the object in the error message. `is_stable` makes sets give the same bytes
+    in every process, which takes longer.
+    """
     try:
-        _write_with(pickle, value, file)
+        return _write_with(Pickler, value, file, is_stable)
     except OSError:
         raise
     except Exception as error:
-        # These libraries also handle lambdas and classes defined in a script.
-        for library in ("cloudpickle", "dill"):
-            file.seek(0)
-            file.truncate()
-            try:
-                _write_with(__import__(library), value, file)
-            except Exception:
-                continue
-            return
-        kind = type(value).__name__
-        raise ValueError(f"`{name}` of type {kind} cannot be pickled: {error}") from None
+        failure = error
+    from dagmar.runtime import by_value
+
+    pickler = by_value.pickler()
+    advice = ""
+    if pickler is not None:
+        file.seek(0)
+        file.truncate()
+        try:
+            return _write_with(pickler, value, file, is_stable)
+        except OSError:
+            raise
+        except Exception as error:
+            failure = error
+    elif isinstance(failure, NotImportableError):
+        advice = f"; {by_value.INSTALL_ADVICE}"
+    raise ValueError(f"`{name}` of type {type(value).__name__} cannot be pickled: {failure}{advice}")
 
 
-def _write_with(library: Any, value: object, file: BinaryIO) -> None:
+def _write_with(pickler: Any, value: object, file: BinaryIO, is_stable: bool) -> list[Any]:
     buffers: list[memoryview] = []
 
     def is_in_band(buffer: pickle.PickleBuffer) -> bool:
@@ -52,13 +72,17 @@ def _write_with(library: Any, value: object, file: BinaryIO) -> None:
         buffers.append(view)
         return False
 
-    library.dump(value, file, protocol=5, buffer_callback=is_in_band)
+    if is_stable:
+        pickler = type(pickler.__name__, (_SortsSets, pickler), {"sets": {}})
+    links: list[Any] = []
+    _with_links(links, lambda: pickler(file, protocol=5, buffer_callback=is_in_band).dump(value))
     parts = [_PART.pack(0, file.tell())]
     for view in buffers:
         file.write(bytes(-file.tell() % _ALIGNMENT))
         parts.append(_PART.pack(file.tell(), view.nbytes))
         file.write(view)
     file.write(b"".join(parts) + _COUNT.pack(len(parts)))
+    return links
 
 
 def read(file: BinaryIO) -> Any:
@@ -76,9 +100,148 @@ def content_of(file: BinaryIO) -> memoryview:
     return memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY))
 
 
-def parse(view: memoryview) -> Any:
+def parse(view: memoryview, links: list[Any] | None = None) -> Any:
     end = len(view) - _COUNT.size
     (count,) = _COUNT.unpack(view[end:])
     parts = _PART.iter_unpack(view[end - count * _PART.size : end])
     stream, *buffers = (view[offset : offset + length] for offset, length in parts)
-    return pickle.loads(stream, buffers=buffers)
+    return _with_links(links or [], _Unpickler(_Reader(stream), buffers=buffers).load)
+
+
+# Links
+
+
+def reduce_link(link: object) -> tuple[Any, ...] | None:
+    """What stands for a link in the pickle that `write` is writing; None in any other."""
+    links = getattr(_CURRENT, "links", None)
+    if links is None:
+        return None
+    links.append(link)
+    return _link, (len(links) - 1,)
+
+
+def _link(index: int) -> Any:
+    return _CURRENT.links[index]
+
+
+def _with_links(links: list[Any], work: Callable[[], Any]) -> Any:
+    outer, _CURRENT.links = getattr(_CURRENT, "links", None), links
+    try:
+        return work()
+    finally:
+        _CURRENT.links = outer
+
+
+# Writing
+
+
+class NotImportableError(pickle.PicklingError):
+    """A function or class that another process cannot import."""
+
+
+class Call:
+    """Is unpickled as the result of a call."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+class Pickler(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        reduced = reduce(value)
+        if reduced is NotImplemented and is_definition(value):
+            name = value.__qualname__
+            if value.__module__ == "__main__" or "<" in name:
+                raise NotImportableError(f"a step cannot import `{name}`")
+        return reduced
+
+
+def is_definition(value: object) -> bool:
+    """Whether a value is a class, a function, or a wrapper that has taken a function's name."""
+    if isinstance(value, (type, FunctionType)):
+        return True
+    return callable(value) and "__qualname__" in getattr(value, "__dict__", ())
+
+
+def reduce(value: Any) -> Any:
+    """Reduces what `pickle` would not restore in another process, or returns `NotImplemented`."""
+    cls = type(value)
+    if issubclass(cls, BaseException):
+        # `pickle` passes `args` to the constructor, which may take other arguments.
+        if type(cls.__init__) is FunctionType and cls.__reduce__ is BaseException.__reduce__:
+            return _exception, (cls, value.args), vars(value)
+        return NotImplemented
+    if not is_definition(value):
+        return NotImplemented
+    found = locations.find_by_name(value)
+    is_main = value.__module__ == "__main__"
+    script = locations.script_module() if is_main else ""
+    if is_main and not script:
+        return NotImplemented
+    if found is not value and hasattr(type(found), "dagmar_function") and found.function is value:
+        return getattr, (found, "function")
+    return (_find, (script, value.__qualname__)) if is_main and found is value else NotImplemented
+
+
+def _exception(cls: type[BaseException], arguments: tuple[Any, ...]) -> BaseException:
+    return cls.__new__(cls, *arguments)
+
+
+class _SortsSets:
+    """The order of a set of strings differs from process to process."""
+
+    #: What stands for each set, by the identity of the set, which it keeps alive.
+    sets: dict[int, tuple[object, Call]]
+
+    def persistent_id(self, value: Any) -> Call | None:
+        if type(value) not in (set, frozenset) or any(type(item) is not str for item in value):
+            return None
+        return self.sets.setdefault(id(value), (value, Call(type(value), sorted(value))))[1]
+
+
+# Reading
+
+
+class _Reader(RawIOBase):
+    """Unlike `BytesIO`, it does not copy the whole content."""
+
+    def __init__(self, content: memoryview) -> None:
+        self._rest = content
+
+    def readinto(self, buffer: Any) -> int:
+        size = min(len(buffer), len(self._rest))
+        buffer[:size], self._rest = self._rest[:size], self._rest[size:]
+        return size
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(_import(module), name)
+
+    def persistent_load(self, value: Any) -> Any:
+        return value
+
+
+def _find(module: str, name: str) -> Any:
+    found: Any = sys.modules[_import(module)]
+    for part in name.split("."):
+        found = getattr(found, part)
+    return found
+
+
+def _import(module: str) -> str:
+    """Imports a module, and returns its name in this process.
+
+    The script that is `__main__` in the client has the name of its file in steps.
+    """
+    script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    if script.endswith(f"{module.rpartition('.')[2]}.py") and module == locations.script_module():
+        return "__main__"
+    if module not in sys.modules:
+        # A script may run its pipeline when it is imported.
+        runner = sys.modules.get("dagmar.runtime.runner")
+        (runner.import_user_module if runner else __import__)(module)
+    return module

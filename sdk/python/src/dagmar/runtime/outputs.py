@@ -63,20 +63,20 @@ def _convert(value: object, is_metric: bool) -> Any:
     if isinstance(value, (list, tuple)):
         return [item if type(item) in _SCALARS else _convert(item, is_metric) for item in value]
     if isinstance(value, dict):
-        return {_convert_key(key): _convert(item, is_metric) for key, item in value.items()}
+        return {convert_key(key): _convert(item, is_metric) for key, item in value.items()}
     if isinstance(value, (str, int)):
         return json.loads(json.dumps(value))
-    return _convert(_simplify(value), is_metric)
+    return _convert(simplify(value), is_metric)
 
 
-def _convert_key(key: object) -> str:
+def convert_key(key: object) -> str:
     plain = _convert(key, False)
     if isinstance(plain, (list, dict)):
         raise TypeError(f"{type(key).__name__} cannot be a JSON key")
     return plain if type(plain) is str else json.dumps(plain)
 
 
-def _simplify(value: Any) -> object:
+def simplify(value: Any) -> object:
     """Converts an object that `json` does not support to a simpler one."""
     fields = model_fields(value)
     if fields is not None:

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
-from dagmar.runtime import catalog, coercion, data, metrics, outputs, parameters
-from dagmar.runtime.data import save_object
+from dagmar.runtime import catalog, coercion, data, metrics, outputs, parameters, results
 from dagmar.runtime.parameters import INPUTS
+from dagmar.runtime.values import has_objects
 
 #: The environment variables that the current interactive session has set.
 _SESSION: dict[str, str] = {}
@@ -30,14 +30,14 @@ def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
     assigned = parameters.assigned()
     if key is None:
         values = {name: data.load(name) for name in data.names() if name not in assigned}
-        values.update({name: data.load_assigned(value) for name, value in assigned.items()})
+        values.update({name: data.decode(name, value) for name, value in assigned.items()})
         return values if cast_as is None else coercion.coerce(values, cast_as)
     if key in assigned:
-        value, literal = data.load_assigned(assigned[key]), None
-        is_object = value is not assigned[key]
+        value, literal = data.decode(key, assigned[key]), None
+        is_object = has_objects(assigned[key])
     elif INPUTS.has(key):
         value, literal = data.load(key), lambda: INPUTS.literal(key)
-        is_object = "object" in data.kinds_in(key)
+        is_object = data.has_objects(key)
     else:
         available = ", ".join(sorted({*INPUTS.names_for_error(), *assigned})[:20]) or "none"
         raise NotFound(f"parameter {key!r} not found; available parameters: {available}")
@@ -56,9 +56,12 @@ def get_parameters(cast_as: Any = None) -> Any:
 
 def set_parameter(**values: Any) -> None:
     """Sets parameters for later steps. They take effect if this step succeeds."""
-    values = {name: outputs.to_json(name, value) for name, value in values.items()}
-    outputs.append([outputs.record("set", name, value) for name, value in values.items()])
-    parameters.assign(values)
+    _assign({name: results.encode(name, "value", value) for name, value in values.items()})
+
+
+def _assign(encoded: dict[str, Any]) -> None:
+    outputs.append([outputs.record("set", name, value) for name, value in encoded.items()])
+    parameters.assign(encoded)
 
 
 def put_in_catalog(filepath: str) -> None:
@@ -84,7 +87,7 @@ def get_from_catalog(name: str, destination_folder: str = "") -> Any:
 
 def put_object(data: Any, name: str) -> None:
     """Stores any picklable object under a name for later steps."""
-    set_parameter(**{name: save_object(name, data)})
+    _assign({name: results.encode(name, "object", data)})
 
 
 def get_object(name: str) -> Any:

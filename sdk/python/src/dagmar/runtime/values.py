@@ -6,9 +6,9 @@ JSON, an object with one of these keys stands for something else:
 - `dagmar_data`: a file, a directory or a pickle in the catalog (`common/src/data.rs`).
 - `dagmar_path`, `dagmar_pickle`: the same, still on this machine. The engine stores it, and puts a
   `dagmar_data` in its place.
-- `dagmar_object`: a pickle that is small or has links. This key has its *view*, the closest JSON,
-  for people and for steps in other languages. `pickle` has the pickle, in Base64 or as a
-  reference, and `links` has the values that were left out of it.
+- `dagmar_object`: a pickle. This key has its *view*, the closest JSON, for people and for steps in
+  other languages. `pickle` has the pickle, in Base64 or as a reference, and `links` has the values
+  that were left out of it. A large pickle without a view or links is only a reference.
 - `dagmar_expression`: a value that is computed from parameters. It has the operation, and `of` has
   the operands.
 """
@@ -17,20 +17,23 @@ from __future__ import annotations
 
 import operator
 import os
-from _thread import _local
+import re
+import time
 from collections.abc import Callable, Iterator
-from functools import reduce
+from contextlib import suppress
+from functools import cache, reduce
 from io import BytesIO
 from typing import Any, BinaryIO, Protocol
 
-from dagmar.runtime import objects, outputs
+from dagmar.runtime import attempt, objects
 
 REFERENCE_KEY = "dagmar_data"
 PATH_KEY = "dagmar_path"
 PICKLE_KEY = "dagmar_pickle"
 OBJECT_KEY = "dagmar_object"
 EXPRESSION_KEY = "dagmar_expression"
-_RESERVED_PREFIX = "dagmar_"
+#: The starts of keys that the engine, or its JSON parser, would interpret.
+RESERVED_PREFIXES = ("dagmar_", "$serde_json::")
 
 #: Values beyond these limits are pickled, which is faster and has no size limit.
 _JSON_BYTES_MAX = 4 << 20
@@ -40,13 +43,19 @@ _JSON_INTEGER_MAX = 1 << 63
 _ELEMENT_BYTES = 8
 #: A larger pickle gets a file in the catalog.
 _INLINE_BYTES_MAX = 1 << 10
-_VIEW_CHARS_MAX = 80
+#: For how long a client keeps a pickle that no pipeline has used again. Uploads take far less.
+_CLIENT_PICKLE_SECONDS = 24 * 3600
 _INFINITY = float("inf")
+
+
+def _files(directory: Any, pattern: str) -> list[Any]:
+    """The files of a directory that a map would get."""
+    return [path for path in directory.glob(pattern) if not path.is_dir()]
 
 
 def _items(collection: Any) -> list[Any]:
     """What a map iterates over."""
-    return list(collection.glob("**/*") if isinstance(collection, os.PathLike) else collection)  # type: ignore[attr-defined]
+    return _files(collection, "**/*") if isinstance(collection, os.PathLike) else list(collection)
 
 
 def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
@@ -65,7 +74,7 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     "zip": _zip,
     "add": lambda *terms: reduce(operator.add, terms),
     "invert": lambda value: not value if isinstance(value, bool) else ~value,
-    "glob": lambda directory, pattern: list(directory.glob(pattern)),
+    "glob": _files,
     **{
         name.rstrip("_"): getattr(operator, name)
         for group in (
@@ -75,9 +84,6 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
         for name in group
     },
 }
-
-#: `links` holds those of the pickle that this thread is writing or reading.
-_PICKLING = _local()
 
 
 class Link:
@@ -89,28 +95,40 @@ class Link:
         raise NotImplementedError
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        links = getattr(_PICKLING, "links", None)
-        if links is None:
-            return super().__reduce_ex__(protocol)
-        links.append(self)
-        return _linked_value, (len(links) - 1,)
-
-
-def _linked_value(index: int) -> Any:
-    return _PICKLING.links[index]
+        return objects.reduce_link(self) or super().__reduce_ex__(protocol)
 
 
 class Encoder:
-    """Encodes values. Large pickles go to files in `directory`."""
+    """Encodes values. Large pickles go to files in `directory`.
+
+    A step encodes into its private directory, for its worker. Any other encoding is a client's,
+    and is the same for equal values, because it becomes a part of the graph.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
+        self._is_for_worker = directory == attempt.private_directory("objects")
+        self._staged: dict[str, Any] = {}
 
     def encode(self, value: object, name: str) -> Any:
         """`name` identifies the value in the `ValueError` for one that cannot be pickled."""
         if _json_budget(value, _JSON_BYTES_MAX, _JSON_DEPTH_MAX) >= 0:
             return self._with_links(value)
-        return self._pickle(value, name)
+        return self._pickle(value, name, _INLINE_BYTES_MAX)
+
+    def encode_object(self, value: object, name: str) -> Any:
+        """Encodes a value as a pickle in the catalog, however small and plain it is."""
+        return self._pickle(value, name, 0)
+
+    def encode_path(self, location: str, kind: str) -> Any:
+        """Encodes the absolute path or the URL of a `file` or a `dir`."""
+        if not self._is_for_worker:
+            return {PATH_KEY: location, "kind": kind}
+        if location not in self._staged:
+            from dagmar.runtime import staging
+
+            self._staged[location] = staging.stage(location, kind)
+        return self._staged[location]
 
     def encode_items(self, items: Any, name: str) -> list[Any]:
         """Encodes each item on its own, so that a map can iterate over them."""
@@ -123,15 +141,19 @@ class Encoder:
             return {key: self._with_links(item) for key, item in value.items()}
         return value._encode(self) if isinstance(value, Link) else value
 
-    def _pickle(self, value: object, name: str) -> Any:
-        spool, links = _Spool(self._directory), list[Link]()
+    def _pickle(self, value: object, name: str, inline_bytes: int) -> Any:
+        from dagmar.runtime import views
+
+        spool: Any = _Spool(self._directory, inline_bytes)
         try:
-            _with_pickle_links(links, lambda: objects.write(name, value, spool))  # type: ignore[arg-type]
-        finally:
-            stored = spool.finish(type(value))
-        if not links and not isinstance(stored, str):
+            links = objects.write(name, value, spool, is_stable=not self._is_for_worker)
+        except BaseException:
+            spool.discard()
+            raise
+        stored = spool.finish(type(value), is_content_addressed=not self._is_for_worker)
+        view = views.view(value) if inline_bytes else views.placeholder(value)
+        if not links and not isinstance(stored, str) and view == views.placeholder(value):
             return stored
-        view = _view(value) if not links else f"<{type(value).__qualname__}>"
         encoded = {OBJECT_KEY: view, "pickle": stored}
         return {**encoded, "links": [link._encode(self) for link in links]} if links else encoded
 
@@ -168,21 +190,38 @@ def decode(stored: Any, source: Source) -> Any:
         operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
         return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)
     if OBJECT_KEY in stored:
-        pickle, links = stored["pickle"], decode(stored.get("links", []), source)
-        if isinstance(pickle, str):
-            from binascii import a2b_base64
-
-            content = memoryview(bytearray(a2b_base64(pickle)))
-        else:
-            content = source.pickle(pickle)
-        return _with_pickle_links(links, lambda: objects.parse(content))
-    if not is_reference(stored):
+        links = decode(stored.get("links", []), source)
+        return objects.parse(_pickle_content(stored["pickle"], source), links)
+    is_stored = is_reference(stored)
+    if not is_stored and PICKLE_KEY not in stored and PATH_KEY not in stored:
         return {key: decode(item, source) for key, item in stored.items()}
-    if stored[REFERENCE_KEY] == "object":
-        return objects.parse(source.pickle(stored))
+    kind = stored[REFERENCE_KEY] if is_stored else stored.get("kind", "object")
+    if kind == "object":
+        return objects.parse(_pickle_content(stored, source))
+
     from dagmar.files import Dir, File
 
-    return (Dir if stored[REFERENCE_KEY] == "dir" else File)(source.path(stored))
+    return (Dir if kind == "dir" else File)(source.path(stored) if is_stored else stored[PATH_KEY])
+
+
+def _pickle_content(pickle: Any, source: Source) -> memoryview:
+    if isinstance(pickle, str):
+        from binascii import a2b_base64
+
+        return memoryview(bytearray(a2b_base64(pickle)))
+    if PICKLE_KEY not in pickle:
+        return source.pickle(pickle)
+    with open(pickle[PICKLE_KEY], "rb") as file:
+        return objects.content_of(file)
+
+
+def has_objects(stored: Any) -> bool:
+    """Whether a pickle is among the parts of an encoded value."""
+    if type(stored) is dict:
+        is_object = OBJECT_KEY in stored or PICKLE_KEY in stored
+        is_object = is_object or stored.get(REFERENCE_KEY) == "object"
+        return is_object or any(map(has_objects, stored.values()))
+    return type(stored) is list and any(map(has_objects, stored))
 
 
 def expression(operation: str, *operands: Any) -> dict[str, Any]:
@@ -220,7 +259,7 @@ def _json_budget(value: Any, budget: int, depth: int) -> int:
     if depth == 0 or cls not in (list, dict):
         return -1
     if cls is dict:
-        if any(type(key) is not str or key.startswith(_RESERVED_PREFIX) for key in value):
+        if any(type(key) is not str or key.startswith(RESERVED_PREFIXES) for key in value):
             return -1
         value = (*value, *value.values())
     for item in value:
@@ -237,39 +276,18 @@ def _is_unicode(text: str) -> bool:
     return True
 
 
-def _view(value: object) -> Any:
-    try:
-        # `to_json` would consume an iterator.
-        if not hasattr(value, "__next__"):
-            view = outputs.to_json("", value, is_metric=True)
-            if _json_budget(view, _JSON_BYTES_MAX, _JSON_DEPTH_MAX) >= 0:
-                return view
-    except Exception:
-        pass
-    # A `repr` may contain an address, which would differ from run to run.
-    return f"<{type(value).__qualname__}>"[:_VIEW_CHARS_MAX]
-
-
-def _with_pickle_links(links: list[Any], work: Callable[[], Any]) -> Any:
-    outer, _PICKLING.links = getattr(_PICKLING, "links", None), links
-    try:
-        return work()
-    finally:
-        _PICKLING.links = outer
-
-
 class _Spool:
     """Keeps a pickle in memory until it is too large to be inline."""
 
-    def __init__(self, directory: str) -> None:
-        self._directory, self._path = directory, ""
+    def __init__(self, directory: str, inline_bytes: int) -> None:
+        self._directory, self._inline_bytes, self._path = directory, inline_bytes, ""
         self._file: BinaryIO = BytesIO()
 
     def write(self, content: Any) -> int:
         size = self._file.tell() + memoryview(content).nbytes
-        if isinstance(self._file, BytesIO) and size > _INLINE_BYTES_MAX:
+        if isinstance(self._file, BytesIO) and size > self._inline_bytes:
             os.makedirs(self._directory, exist_ok=True)
-            self._path = os.path.join(self._directory, os.urandom(12).hex())
+            self._path = os.path.join(self._directory, os.urandom(32).hex())
             start, self._file = self._file.getvalue(), open(self._path, "wb")  # noqa: SIM115
             self._file.write(start)
         return self._file.write(content)
@@ -277,11 +295,42 @@ class _Spool:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._file, name)
 
-    def finish(self, cls: type) -> str | dict[str, str]:
+    def discard(self) -> None:
+        self._file.close()
+        if self._path:
+            os.remove(self._path)
+
+    def finish(self, cls: type, *, is_content_addressed: bool) -> str | dict[str, str]:
         """The pickle in Base64, or the value that stands for its file."""
         if isinstance(self._file, BytesIO):
             from binascii import b2a_base64
 
             return b2a_base64(self._file.getvalue(), newline=False).decode()
         self._file.close()
-        return {PICKLE_KEY: self._path, "type": f"{cls.__module__}.{cls.__qualname__}"}
+        path = _name_by_content(self._path) if is_content_addressed else self._path
+        return {PICKLE_KEY: path, "type": f"{cls.__module__}.{cls.__qualname__}"}
+
+
+def _name_by_content(path: str) -> str:
+    from hashlib import sha256
+
+    directory = os.path.dirname(path)
+    with open(path, "rb") as file:
+        named = os.path.join(directory, sha256(objects.content_of(file)).hexdigest())
+    os.replace(path, named)
+    _tidy(directory, int(time.time()) // 3600)
+    return named
+
+
+@cache
+def _tidy(directory: str, _hour: int) -> None:
+    """Hides the pickles of a client from git, and removes the old ones."""
+    with open(os.path.join(directory, ".gitignore"), "w") as file:
+        file.write("*\n")
+    for name in os.listdir(directory):
+        path = os.path.join(directory, name)
+        # Another client may be removing it too.
+        with suppress(OSError):
+            is_pickle = re.fullmatch("[0-9a-f]{64}", name)
+            if is_pickle and os.stat(path).st_mtime < time.time() - _CLIENT_PICKLE_SECONDS:
+                os.remove(path)

@@ -24,7 +24,7 @@ _ITERATIONS = 10
 
 _DIRECTORY = os.path.dirname(__file__)
 _MODULE = "_warmup_step"
-_ARGV = ["", "main.py", "function", f"{_MODULE}:double", "", "twice=json"]
+_ARGV = ["", "main.py", "function", f"{_MODULE}:double", "", "text", "twice=value"]
 _REQUEST = [str(len(_ARGV)), _DIRECTORY, *_ARGV, "DAGMAR_FENCE=0"]
 
 

@@ -1,0 +1,319 @@
+//! Follows the values that Python code returns to the steps that use them (decision 0066).
+//!
+//! A function converts only what was written as text, so it needs the names of the other values.
+//! And a list that a map iterates over must be encoded item by item.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use dagmar_common::graph::{
+    Composite, CompositeMode, DimensionValues, Function, Graph, ItemSource, MapItems, NodeKind,
+    ParameterKind, PythonFunction, ReturnKind, Section, StepArgument, Task, TaskCommand,
+    ValueConversion,
+};
+use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_common::limits::PYTHON_VISIBLE_VALUES_MAX;
+use dagmar_common::scope::{Rank, Scope, ValueView};
+use dagmar_common::value::Value;
+
+use crate::diagnostic::{DiagnosticCode, Report};
+
+type Place = (SectionNo, NodeNo);
+
+/// Where a value comes from. The default is text.
+#[derive(Clone, Debug, Default)]
+struct Origin {
+    is_python: bool,
+    /// The entries of `returns` whose encoding is not declared.
+    producers: Vec<(Place, usize)>,
+    /// The number of lists into which maps have collected what these return.
+    depth: u32,
+}
+
+type Origins = BTreeMap<Arc<str>, Origin>;
+
+struct Flow<'g> {
+    graph: &'g Graph,
+    /// What the steps of each section write.
+    outputs: Vec<Origins>,
+    /// The scopes are those of a run, with an index into this in place of each value.
+    origins: Vec<Origin>,
+    remaining_names: usize,
+    findings: Findings,
+}
+
+#[derive(Default)]
+struct Findings {
+    /// For every step that runs Python.
+    steps: BTreeMap<Place, Vec<String>>,
+    generated_sections: Vec<(CompositeNo, Vec<String>)>,
+    iterated: BTreeSet<(Place, usize)>,
+}
+
+pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
+    let converts_text = |task: &Task| task.conversion() == Some(ValueConversion::Text);
+    let is_needed =
+        graph.tasks.iter().any(converts_text) || graph.composites.iter().any(Composite::is_dynamic);
+    if !is_needed || report.has_errors() {
+        return;
+    }
+    let Some(findings) = Flow::analyze(graph, &report.value_defaults.python_values) else {
+        let message = format!(
+            "the Python functions together see more than {PYTHON_VISIBLE_VALUES_MAX} outputs of \
+             earlier steps"
+        );
+        let help = "give each function only its arguments, with `with`";
+        report.error(DiagnosticCode::TooLarge, None, message).help(help);
+        return;
+    };
+    findings.apply(graph);
+}
+
+impl<'g> Flow<'g> {
+    /// None if the graph exceeds the limit.
+    fn analyze(graph: &'g Graph, inherited: &[String]) -> Option<Findings> {
+        let mut flow = Flow {
+            graph,
+            outputs: vec![Origins::new(); graph.sections.len()],
+            origins: Vec::new(),
+            remaining_names: PYTHON_VISIBLE_VALUES_MAX,
+            findings: Findings::default(),
+        };
+        // A section comes after its parent.
+        for number in (0..graph.sections.len() as u32).rev().map(SectionNo) {
+            let nodes = in_order(graph.section(number)).into_iter();
+            let outputs = nodes.flat_map(|node| flow.written_by((number, node))).collect();
+            flow.outputs[number.0 as usize] = outputs;
+        }
+        let python = Origin { is_python: true, ..Origin::default() };
+        let declared = graph.parameters.iter().map(|it| (&it.name, Origin::default()));
+        let initial = declared.chain(inherited.iter().map(|name| (name, python.clone())));
+        let initial = initial.map(|(name, origin)| (name.as_str().into(), origin)).collect();
+        let overlay = flow.add(ValueView::default(), 0, initial);
+        flow.visit_section(SectionNo(0), &Arc::new(Scope { overlay, base: None }))?;
+        Some(flow.findings)
+    }
+
+    fn written_by(&self, place: Place) -> Origins {
+        match self.graph.section(place.0).kind(place.1) {
+            NodeKind::Task(task) => returned_by(self.graph.task(task), place),
+            NodeKind::Composite(composite) => self.merged_by(self.graph.composite(composite)),
+            _ => Origins::new(),
+        }
+    }
+
+    fn merged_by(&self, composite: &Composite) -> Origins {
+        let (mut merged, sections) = (Origins::new(), composite.sections());
+        for (name, origin) in sections.iter().flat_map(|it| &self.outputs[it.0 as usize]) {
+            let entry = merged.entry(name.clone()).or_default();
+            entry.is_python |= origin.is_python;
+            let depth = origin.depth + u32::from(composite.is_map());
+            // A reducer encodes a list item by item anyway.
+            if composite.reducer().is_none() && (entry.producers.is_empty() || entry.depth == depth)
+            {
+                entry.producers.extend(&origin.producers);
+                entry.depth = depth;
+            }
+        }
+        merged
+    }
+
+    fn visit_section(&mut self, number: SectionNo, base: &Arc<Scope>) -> Option<()> {
+        let (graph, section) = (self.graph, self.graph.section(number));
+        let mut views = vec![ValueView::default(); section.len() as usize];
+        let mut final_view = None;
+        for node in in_order(section) {
+            let mut view = std::mem::take(&mut views[node.0 as usize]);
+            if graph.condition(number, node).is_some_and(|it| it.ends_section) {
+                let all = final_view.get_or_insert_with(|| {
+                    let outputs = self.outputs[number.0 as usize].clone();
+                    self.add(ValueView::default(), 0, outputs)
+                });
+                view = all.clone();
+            }
+            let scope = Scope { overlay: view.clone(), base: Some(base.clone()) };
+            match section.kind(node) {
+                NodeKind::Task(task) => {
+                    self.visit_task((number, node), graph.task(task), &scope)?
+                }
+                NodeKind::Composite(composite) => self.visit_composite(composite, scope)?,
+                _ => {}
+            }
+            let written = self.written_by((number, node));
+            let view = self.add(view, section.rank(node), written);
+            for target in section.edges(node).targets {
+                views[target.0 as usize] = views[target.0 as usize].join(&view);
+            }
+        }
+        Some(())
+    }
+
+    fn visit_task(&mut self, place: Place, task: &Task, scope: &Scope) -> Option<()> {
+        let converts_text = matches!(
+            &task.function,
+            Function::Process(TaskCommand::Python(function))
+                if function.conversion == ValueConversion::Text && !function.is_reducer
+        );
+        let names = match &task.arguments {
+            _ if !converts_text => Vec::new(),
+            Some(arguments) => python_names(self.of_arguments(arguments, scope)),
+            None => self.python_names_in(scope)?,
+        };
+        if task.conversion().is_some() {
+            self.findings.steps.insert(place, names);
+        }
+        Some(())
+    }
+
+    fn visit_composite(&mut self, number: CompositeNo, scope: Scope) -> Option<()> {
+        let composite = self.graph.composite(number);
+        let names = composite.frame_names().into_iter();
+        let mut given: Origins = names.map(|name| (name.into(), Origin::default())).collect();
+        match &composite.mode {
+            CompositeMode::Map { items, .. } => given.extend(self.of_items(items, &scope)),
+            CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
+                given.extend(self.of_arguments(arguments, &scope));
+            }
+            CompositeMode::Loop { body, .. } => {
+                // A name that the first iteration gets from outside keeps that origin.
+                let earlier = self.outputs[body.0 as usize].iter();
+                let earlier = earlier.filter(|(name, _)| scope.get(name).is_none());
+                given.extend(earlier.map(|(name, origin)| (name.clone(), origin.clone())));
+            }
+            CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => {}
+        }
+        let overlay = self.add(ValueView::default(), 0, given);
+        let frame = Arc::new(Scope { overlay, base: Some(Arc::new(scope)) });
+        if composite.is_dynamic() {
+            let names = self.python_names_in(&frame)?;
+            self.findings.generated_sections.push((number, names));
+        }
+        composite.sections().into_iter().try_for_each(|body| self.visit_section(body, &frame))
+    }
+
+    fn of_arguments(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
+        let origin = |it: &StepArgument| it.source().map(|name| self.find(scope, name));
+        arguments.iter().map(|it| (it.name().into(), origin(it).unwrap_or_default())).collect()
+    }
+
+    fn of_items(&mut self, items: &MapItems, scope: &Scope) -> Origins {
+        let mut given = Origins::new();
+        let mut whole = match &items.source {
+            ItemSource::Parameter(name) => self.iterate(scope, name),
+            ItemSource::Matrix(dimensions) => {
+                for dimension in dimensions {
+                    if let DimensionValues::Parameter(name) = &dimension.values {
+                        given.insert(dimension.key.as_str().into(), self.iterate(scope, name));
+                    }
+                }
+                Origin { is_python: given.values().any(|it| it.is_python), ..Origin::default() }
+            }
+        };
+        if items.batch.is_some() {
+            given.clear();
+            whole.depth += 1;
+        }
+        given.extend(items.iterate_as.as_deref().map(|name| (name.into(), whole)));
+        given
+    }
+
+    /// Notes that a map iterates over a value, and returns the origin of its items.
+    fn iterate(&mut self, scope: &Scope, name: &str) -> Origin {
+        let mut origin = self.find(scope, name);
+        match origin.depth.checked_sub(1) {
+            Some(depth) => origin.depth = depth,
+            None => self.findings.iterated.extend(origin.producers.drain(..)),
+        }
+        origin
+    }
+
+    fn python_names_in(&mut self, scope: &Scope) -> Option<Vec<String>> {
+        let visible = scope.flatten();
+        self.remaining_names = self.remaining_names.checked_sub(visible.len())?;
+        let is_python = |index: &Value| self.origin(index).is_some_and(|it| it.is_python);
+        let names = visible.iter().filter(|(_, index)| is_python(index));
+        Some(identifiers(names.map(|(name, _)| name)))
+    }
+
+    fn add(&mut self, view: ValueView, rank: Rank, origins: Origins) -> ValueView {
+        origins.into_iter().fold(view, |view, (name, origin)| {
+            let index = Value::from_raw_json(self.origins.len().to_string());
+            self.origins.push(origin);
+            view.with(&name, rank, index)
+        })
+    }
+
+    fn find(&self, scope: &Scope, name: &str) -> Origin {
+        scope.get(name).and_then(|index| self.origin(index)).cloned().unwrap_or_default()
+    }
+
+    fn origin(&self, index: &Value) -> Option<&Origin> {
+        self.origins.get(index.raw_json().parse::<usize>().ok()?)
+    }
+}
+
+impl Findings {
+    fn apply(self, graph: &mut Graph) {
+        for (composite, names) in self.generated_sections {
+            let mode = &mut graph.composites[composite.0 as usize].mode;
+            if let CompositeMode::Dynamic { value_defaults, .. } = mode {
+                value_defaults.python_values = names;
+            }
+        }
+        // Steps that have shared a task may now differ. The first one keeps its entry.
+        let (mut originals, mut interned) = (HashMap::new(), HashMap::new());
+        for (place, names) in self.steps {
+            let section = &mut graph.sections[place.0.0 as usize];
+            let NodeKind::Task(old) = section.kind(place.1) else { continue };
+            let entry = old.0 as usize;
+            let mut task: Task = originals.get(&entry).unwrap_or(&graph.tasks[entry]).clone();
+            if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
+                function.python_values = names;
+            }
+            for (index, returned) in task.returns.iter_mut().enumerate() {
+                if self.iterated.contains(&(place, index)) {
+                    returned.declared_type = ParameterKind::List;
+                }
+            }
+            let new = *interned.entry(task).or_insert_with_key(|task| {
+                if originals.contains_key(&entry) {
+                    graph.tasks.push(task.clone());
+                    return TaskNo(graph.tasks.len() as u32 - 1);
+                }
+                originals.insert(entry, std::mem::replace(&mut graph.tasks[entry], task.clone()));
+                old
+            });
+            section.set_kind(place.1, NodeKind::Task(new));
+        }
+    }
+}
+
+fn returned_by(task: &Task, place: Place) -> Origins {
+    let conversion = task.conversion();
+    let returns = task.returns.iter().enumerate().map(|(index, returned)| {
+        // A path or a metric is not passed on as it was returned.
+        let is_text = returned.kind == ReturnKind::Metric || returned.declared_type.is_data();
+        let is_undeclared = conversion == Some(ValueConversion::Text)
+            && returned.kind == ReturnKind::Value
+            && returned.declared_type == ParameterKind::Any;
+        let producers = Vec::from_iter(is_undeclared.then_some((place, index)));
+        let origin = Origin { is_python: conversion.is_some() && !is_text, producers, depth: 0 };
+        (returned.name.as_str().into(), origin)
+    });
+    returns.collect()
+}
+
+fn python_names(origins: Origins) -> Vec<String> {
+    identifiers(origins.iter().filter(|(_, origin)| origin.is_python).map(|(name, _)| name))
+}
+
+/// No other name can have an annotation.
+fn identifiers<'a>(names: impl Iterator<Item = &'a Arc<str>>) -> Vec<String> {
+    names.filter(|name| PythonFunction::is_identifier(name)).map(ToString::to_string).collect()
+}
+
+fn in_order(section: &Section) -> Vec<NodeNo> {
+    let mut nodes: Vec<NodeNo> = section.nodes().collect();
+    nodes.sort_by_key(|node| section.rank(*node));
+    nodes
+}

@@ -1,0 +1,84 @@
+//! Markers: parts of a value that name data which is not stored yet (decision 0066).
+//!
+//! Only the author of a value may have its markers replaced by references: a client for its user's
+//! own program, and a worker for a step, within that step's directories.
+
+use serde_json::Value as Json;
+
+use crate::data::DataRef;
+use crate::graph::ParameterKind;
+use crate::value::Value;
+
+/// Inside a string their quotes would be escaped, so they cannot occur there.
+const PREFIXES: [&str; 2] = ["{\"dagmar_path\": \"", "{\"dagmar_pickle\": \""];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Marker {
+    /// A path or a URL. `kind` is `File` or `Dir`.
+    Path { location: String, kind: ParameterKind },
+    /// The file of a pickled object.
+    Pickle { file: String, type_name: String },
+}
+
+impl Marker {
+    /// The marker, if the whole value is one.
+    pub fn from_value(value: &Value) -> Option<Marker> {
+        let is_candidate = PREFIXES.iter().any(|prefix| value.raw_json().starts_with(prefix));
+        is_candidate.then(|| Marker::from_json(&value.to_json()))?
+    }
+
+    fn from_json(json: &Json) -> Option<Marker> {
+        let text = |key: &str| json.get(key)?.as_str().map(str::to_owned);
+        if let Some(file) = text("dagmar_pickle") {
+            return Some(Marker::Pickle { file, type_name: text("type")? });
+        }
+        let kind = if json["kind"] == "dir" { ParameterKind::Dir } else { ParameterKind::File };
+        Some(Marker::Path { location: text("dagmar_path")?, kind })
+    }
+}
+
+pub fn has_markers(value: &Value) -> bool {
+    PREFIXES.iter().any(|prefix| value.raw_json().contains(prefix))
+}
+
+/// The markers in a value, in the order in which [`replace_markers`] visits them.
+pub fn markers_in(value: &Value) -> Vec<Marker> {
+    let mut markers = Vec::new();
+    if has_markers(value) {
+        let Ok(()) = visit(&mut value.to_json(), &mut |marker, _| {
+            markers.push(marker);
+            Ok::<_, std::convert::Infallible>(())
+        });
+    }
+    markers
+}
+
+/// Replaces each marker by the reference that `store` returns for it and its JSON.
+pub fn replace_markers<E>(
+    value: &Value,
+    mut store: impl FnMut(Marker, &Json) -> Result<DataRef, E>,
+) -> Result<Value, E> {
+    if !has_markers(value) {
+        return Ok(value.clone());
+    }
+    let mut json = value.to_json();
+    visit(&mut json, &mut |marker, json| {
+        *json = store(marker, json)?.to_value().to_json();
+        Ok(())
+    })?;
+    Ok(Value::from_json(&json))
+}
+
+fn visit<E>(
+    json: &mut Json,
+    on_marker: &mut dyn FnMut(Marker, &mut Json) -> Result<(), E>,
+) -> Result<(), E> {
+    if let Some(marker) = Marker::from_json(json) {
+        return on_marker(marker, json);
+    }
+    match json {
+        Json::Array(items) => items.iter_mut().try_for_each(|item| visit(item, on_marker)),
+        Json::Object(fields) => fields.values_mut().try_for_each(|field| visit(field, on_marker)),
+        _ => Ok(()),
+    }
+}

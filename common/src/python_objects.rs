@@ -1,0 +1,85 @@
+//! Python values that JSON cannot hold, and the views that everything but Python sees instead.
+//!
+//! Such a value is `{"dagmar_object": VIEW, "pickle": …}`, where the view is the closest JSON
+//! (decision 0066). These functions take linear time and parse nothing, so the state machine can
+//! call them.
+
+use std::ops::Range;
+
+use crate::data::DataRef;
+use crate::json_list;
+use crate::markers::Marker;
+use crate::value::Value;
+
+/// Inside a string its quotes would be escaped, so it cannot occur there.
+const PREFIX: &str = "{\"dagmar_object\": ";
+
+/// Whether the whole value is a Python object, with or without a view.
+pub fn is_object(value: &Value) -> bool {
+    value.raw_json().starts_with(PREFIX)
+        || matches!(DataRef::from_value(value), Some(DataRef::Object { .. }))
+        || matches!(Marker::from_value(value), Some(Marker::Pickle { .. }))
+}
+
+/// Whether [`with_views`] changes a value.
+pub fn has_views(value: &Value) -> bool {
+    value.raw_json().contains(PREFIX)
+}
+
+/// A value with its view in place of each object.
+pub fn with_views(value: &Value) -> Value {
+    replace_objects(value, |view, _| Value::from_raw_json(view))
+}
+
+/// Replaces each object that has a view. `replacement` gets the JSON of the view and of the object.
+pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) -> Value) -> Value {
+    let (json, mut replaced, mut copied) = (value.raw_json(), String::new(), 0);
+    while let Some((view, object)) = find_object(json, copied) {
+        let replacement = replacement(&json[view], &json[object.clone()]);
+        replaced.extend([&json[copied..object.start], replacement.raw_json()]);
+        copied = object.end;
+    }
+    if copied == 0 { value.clone() } else { Value::from_raw_json(replaced + &json[copied..]) }
+}
+
+/// The ranges of the next object's view, and of the object itself.
+fn find_object(json: &str, from: usize) -> Option<(Range<usize>, Range<usize>)> {
+    let start = from + json[from..].find(PREFIX)?;
+    let (view_start, view_end, mut cursor) = json_list::next(json, (start + PREFIX.len()) as u32)?;
+    let mut end = view_end as usize;
+    while json.as_bytes()[end] == b',' {
+        let (_, field_end, next_cursor) = json_list::next(json, cursor)?;
+        (end, cursor) = (field_end as usize, next_cursor);
+    }
+    Some((view_start as usize..view_end as usize, start..end + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn views_replace_objects_at_any_depth() {
+        for (value, expected) in [
+            (r#"{"dagmar_object": 0.95, "pickle": "gAU="}"#, "0.95"),
+            (r#"{"dagmar_object": "a, }"}"#, r#""a, }""#),
+            (
+                r#"[1, {"a": {"dagmar_object": [1, {"b": 2}], "pickle": {"x": 1}, "links": [{}]}}]"#,
+                r#"[1, {"a": [1, {"b": 2}]}]"#,
+            ),
+            (
+                r#"[{"dagmar_object": true, "pickle": ""}, {"dagmar_object": null, "pickle": ""}]"#,
+                "[true, null]",
+            ),
+        ] {
+            assert_eq!(with_views(&Value::parse(value).unwrap()).raw_json(), expected);
+        }
+    }
+
+    #[test]
+    fn text_that_looks_like_an_object_stays() {
+        let text = Value::text(r#"{"dagmar_object": 1, "pickle": ""}"#);
+        assert!(!has_views(&text) && !is_object(&text));
+        assert_eq!(with_views(&text), text);
+    }
+}
