@@ -21,6 +21,7 @@ mod project_modules;
 mod replay;
 mod resident_files;
 mod returned_data;
+mod returned_paths;
 mod shared_inputs;
 mod spare_inputs;
 mod unstored_files;

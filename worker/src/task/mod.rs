@@ -10,5 +10,6 @@ pub mod resident;
 pub mod secret_cache;
 pub mod secrets;
 mod shell_words;
+pub mod thread_counts;
 pub mod variables;
 pub mod warm_start;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::markers::has_markers;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
@@ -71,6 +72,10 @@ pub(super) fn from_earlier_run(
         declared.is_converted(name) || explicit.any(|(other, _)| other == name)
     };
     for (name, recorded) in inherited.iter().filter(|(name, _)| !is_replaced(name)) {
+        if has_markers(recorded) {
+            report_untrusted_upload(name, report);
+            continue;
+        }
         let kind = declared.kind_of(name);
         let typed = Some(recorded.clone()).filter(|value| accepts_input(kind, value));
         if let Some(value) = typed.or_else(|| parse_input(kind, recorded.raw_json())) {
@@ -84,9 +89,21 @@ pub(super) fn from_earlier_run(
     }
 }
 
+/// Anybody may have written the values of an earlier run, and a step those of its environment.
+fn report_untrusted_upload(name: &str, report: &mut Report<'_>) {
+    let message = format!(
+        "parameter {name} names a local file to upload, which a value from an earlier run or from \
+         the environment may not do"
+    );
+    let help = format!("pass the value yourself, with `-p {name}=…`");
+    report.error(DiagnosticCode::ParameterType, None, message).help(help);
+}
+
 /// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
+/// `is_given` says whether a source with higher precedence has a parameter.
 pub(super) fn from_environment(
     environment: &[(String, String)],
+    is_given: &dyn Fn(&str) -> bool,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
@@ -99,6 +116,11 @@ pub(super) fn from_environment(
             let Some(name) = name else { continue };
             let kind = declared.kind_of(&name);
             match kind.parse_variable(text).or_else(|| parse_input(kind, text)) {
+                Some(value) if has_markers(&value) => {
+                    if !is_given(&name) {
+                        report_untrusted_upload(&name, report);
+                    }
+                }
                 Some(value) => {
                     values.insert(name.into(), value);
                 }

@@ -31,6 +31,7 @@ mod unknown_keys;
 
 use dagmar_common::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
+    ValueConversion,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
@@ -155,6 +156,7 @@ pub(crate) enum ModeSpec<'t> {
         executor: Option<Plugin>,
         secrets: SecretSource,
         cache_defaults: CacheDefaults,
+        conversion: ValueConversion,
     },
     Conditional {
         parameter: String,

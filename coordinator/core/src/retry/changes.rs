@@ -379,7 +379,7 @@ impl Comparison<'_> {
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
-            (without_reuse(&earlier.function) != without_reuse(&task.function), "command"),
+            (as_written(&earlier.function) != as_written(&task.function), "command"),
             (earlier.arguments != task.arguments, "`with`"),
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
@@ -526,11 +526,13 @@ fn propagate_downstream(
     }
 }
 
-/// `reuse` decides which process calls a function, and not what it computes.
-fn without_reuse(function: &Function) -> Function {
+/// A function without what does not affect its result: `reuse`, and what follows from the steps
+/// before it, which have their own reasons.
+fn as_written(function: &Function) -> Function {
     let mut function = function.clone();
     if let Function::Process(TaskCommand::Python(python)) = &mut function {
         python.is_resident = false;
+        python.python_values.clear();
     }
     function
 }
@@ -549,9 +551,10 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
             *max_parallel = None;
         }
         CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => *body = none,
-        CompositeMode::Dynamic { sections, cache_defaults, .. } => {
+        CompositeMode::Dynamic { sections, cache_defaults, value_defaults, .. } => {
             sections.clear();
             *cache_defaults = Default::default();
+            value_defaults.python_values.clear();
         }
         CompositeMode::Conditional { branches, .. } => branches.clear(),
     }

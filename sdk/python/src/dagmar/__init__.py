@@ -61,8 +61,8 @@ if TYPE_CHECKING:
         metric,
         pickled,
     )
-    from dagmar.errors import Error, PipelineError
-    from dagmar.files import Dir, File
+    from dagmar.errors import Cancelled, Error, PipelineError
+    from dagmar.files import Dir, File, scratch
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
@@ -81,8 +81,8 @@ _LAZY_EXPORTS = {
         "when",
     ],
     "authoring.scripts": ["notebook", "shell"],
-    "files": ["Dir", "File"],
-    "errors": ["Error", "PipelineError"],
+    "files": ["Dir", "File", "scratch"],
+    "errors": ["Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
     "client.runs": ["Run", "RunFailed", "RunList", "runs"],
@@ -116,6 +116,7 @@ __all__ = [
     "Approval",
     "AsyncPipeline",
     "AsyncPythonTask",
+    "Cancelled",
     "Catalog",
     "Conditional",
     "Dir",
@@ -175,6 +176,7 @@ __all__ = [
     "put_in_catalog",
     "put_object",
     "runs",
+    "scratch",
     "set_parameter",
     "shell",
     "start_interactive_session",

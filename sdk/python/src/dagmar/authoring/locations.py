@@ -70,11 +70,6 @@ def find_by_name(definition: Any) -> Any:
     return found
 
 
-def search_path() -> list[str]:
-    """The directories that steps must search for the modules of this program."""
-    return _source_dirs()
-
-
 def external_root(module: str) -> str:
     """The directory from which a module was imported, if that is outside of the project.
 
@@ -86,11 +81,7 @@ def external_root(module: str) -> str:
     root = os.path.abspath(file).removesuffix(f"{os.sep}__init__.py")
     for _ in module.split("."):
         root = os.path.dirname(root)
-    return root if os.path.isabs(_relative(file)) else ""
-
-
-def relative(file: str) -> str:
-    return _relative(file)
+    return root if os.path.isabs(relative(file)) else ""
 
 
 class Located:
@@ -102,17 +93,28 @@ class Located:
     def line(self) -> str:
         """`FILE:LINE`. Computed on demand, because steps that import the program never need it."""
         file, number = self._location
-        return f"{_relative(file)}:{number}"
+        return f"{relative(file)}:{number}"
 
 
 def main_script() -> str:
     """The script that Python was started with; "" in a notebook or REPL."""
     file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     # An installed script, such as a test runner, is not the user's program.
-    return _relative(file) if file and is_user_code(file) else ""
+    return relative(file) if file and is_user_code(file) else ""
 
 
-def _relative(file: str) -> str:
+def script_module() -> str:
+    """The name under which steps import the script that Python was started with; "" if none."""
+    main = sys.modules.get("__main__")
+    if main is None or not main_script() or is_sdk_code(os.path.abspath(main.__file__ or "")):
+        return ""
+    try:
+        return _module_name(main, "")
+    except PipelineError:
+        return ""
+
+
+def relative(file: str) -> str:
     """The path relative to the working directory if it is inside, and absolute otherwise."""
     project = os.getcwd() + os.sep
     path = os.path.abspath(file)
@@ -134,18 +136,18 @@ def _is_installed(path: str) -> bool:
     return is_package or any(path.startswith(root + os.sep) for root in roots)
 
 
-def _source_dirs() -> list[str]:
+def search_path() -> list[str]:
     """The directories that this program imports its own modules from, such as `src`.
 
     These are the script's directory and the entries of `sys.path` inside the project. If some must
     come after the installed packages, an empty entry marks the position of those packages.
     """
     script_dir = loaded_from or os.path.dirname(main_script())
-    sdk_dir = _relative(os.path.join(_PACKAGE_PREFIX, os.pardir))
+    sdk_dir = relative(os.path.join(_PACKAGE_PREFIX, os.pardir))
     installed: list[str] = []
     before, after = [], []
     for path in filter(os.path.isdir, [path for path in sys.path if isinstance(path, str)]):
-        directory = _relative(path)
+        directory = relative(path)
         if _is_installed(path):
             installed.append(path)
         elif directory == script_dir or (not os.path.isabs(directory) and directory != sdk_dir):
@@ -171,7 +173,7 @@ def _would_shadow(directory: str, installed: list[str]) -> bool:
 
 def with_search_path(keys: dict[str, Any], paths: Sequence[str] | None = None) -> dict[str, Any]:
     """Adds the variable that lets a pipeline or step import the modules of this program."""
-    paths = _source_dirs() if paths is None else paths
+    paths = search_path() if paths is None else paths
     if isinstance(keys.get("working_dir"), str):
         start = os.path.realpath(keys["working_dir"])
         paths = [os.path.relpath(p, start) if p and p[0] != "/" else p for p in [".", *paths]]
@@ -252,12 +254,12 @@ def _module_name(module: ModuleType, function: str) -> str:
         name = spec.name if spec else os.path.splitext(os.path.basename(file))[0]
     if not file or _is_installed(file):
         return name
-    stem = os.path.splitext(_relative(file))[0].removesuffix("/__init__")
+    stem = os.path.splitext(relative(file))[0].removesuffix("/__init__")
     if "." not in os.path.basename(stem) and (os.path.isabs(stem) or _resolves_to(name, stem)):
         return name
     if "." in stem:
         raise PipelineError(
-            f"a step cannot import `{function}` because the path {_relative(file)} contains a dot;"
+            f"a step cannot import `{function}` because the path {relative(file)} contains a dot;"
             " use `_` instead"
         )
     return stem.replace(os.sep, ".")
@@ -268,7 +270,7 @@ def _resolves_to(name: str, stem: str) -> bool:
     path = name.replace(".", os.sep)
     if path == stem:
         return True
-    for directory in ["", *_source_dirs()]:
+    for directory in ["", *search_path()]:
         if os.path.join(directory, path) == stem:
             return True
         top = os.path.join(directory, name.partition(".")[0])

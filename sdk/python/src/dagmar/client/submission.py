@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
+from dagmar.authoring.yaml import dump_json
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
 from dagmar.client.runs import ExportedWorkflow, Run
 from dagmar.errors import PipelineError
-
-#: Characters that JSON allows unescaped and YAML does not.
-_YAML_UNSAFE = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 
 
 class RunOptions(TypedDict, total=False):
@@ -179,27 +176,10 @@ def _run_args(program: Program, options: RunOptions) -> list[str]:
 
 def _parameters_line(program: Program) -> str:
     """Parameters precede the pipeline on stdin. Other users could read them on a command line."""
-    return _dumps(dict(program.parameters)) + "\n"
+    return dump_json(dict(program.parameters)) + "\n"
 
 
 def _serialize(document: Mapping[str, Any]) -> str:
     """The pipeline as JSON that is also valid YAML."""
     # One entry per line lets the compiler map an error back to its step.
-    return _dumps(document, indent=0)
-
-
-def _dumps(value: Any, indent: int | None = None) -> str:
-    try:
-        text = json.dumps(
-            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_to_string
-        )
-    except (TypeError, ValueError) as error:
-        raise PipelineError(str(error)) from None
-    return _YAML_UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
-
-
-def _to_string(value: Any) -> Any:
-    for method in ("isoformat", "__fspath__"):
-        if hasattr(value, method):
-            return getattr(value, method)()
-    raise TypeError(f"{value!r} is not valid in a pipeline; use a string, number, list or dict")
+    return dump_json(document, indent=0)

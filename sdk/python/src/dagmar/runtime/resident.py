@@ -121,8 +121,7 @@ class _Process:
             self._variables[name] = value
 
     def _load(self, function: object) -> None:
-        if self._mode == "call":
-            calls.load(function)
+        calls.load(function)
         self._is_loaded = True
         self._remember()
 
