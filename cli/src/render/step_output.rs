@@ -99,6 +99,7 @@ impl<W: Write> OutputPrinter<W> {
         let other = match fragment.stream {
             LogStream::Stdout => LogStream::Stderr,
             LogStream::Stderr => LogStream::Stdout,
+            LogStream::Metrics => return Ok(()),
         };
         self.update(&name, other, None, |partial| partial.filter.settle(&mut partial.line))?;
         let keeps_redraws = self.style.keeps_redraws;

@@ -74,7 +74,14 @@ mod tests {
 
     fn compile(json: &str) -> Result<Graph, String> {
         let value = Value::parse(json).unwrap();
-        compile_section(&value, SecretSource::default(), None, None, CacheDefaults::default())
+        compile_section(
+            &value,
+            SecretSource::default(),
+            None,
+            None,
+            CacheDefaults::default(),
+            Default::default(),
+        )
     }
 
     #[test]
