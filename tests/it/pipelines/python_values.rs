@@ -114,7 +114,7 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
         let mut submission = Submission::from_record(run_log.record, graph.into(), request);
         submission.run = RunId::new("forged");
         submission.parameters = vec![("inputs".into(), Value::from_json(&inputs))];
-        assert_eq!(target.service.submit(submission).unwrap_err().code, Code::Usage);
+        assert_eq!(target.service.submit(submission.into()).err().map(|it| it.code), Some(Code::Usage));
     });
 }
 
@@ -179,7 +179,7 @@ def write(i):
     return dagmar.File('out')
 ";
     project.write("steps.py", write);
-    assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1);
+    assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
     let log = project.run_log("r").expect("the run exists").to_string();
     assert!(log.contains("at the same time"), "{log}");
 }

@@ -72,7 +72,9 @@ class Dir(DataPath):
 
     def _local(self) -> PosixPath:
         if "://" in str(self):
-            raise ValueError(f"{self} can be listed only in a task, or as an argument of a pipeline")
+            raise ValueError(
+                f"{self} can be listed only in a task, or as an argument of a pipeline"
+            )
         return PosixPath(self)
 
 

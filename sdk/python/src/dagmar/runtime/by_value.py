@@ -72,7 +72,7 @@ class _ByValue:
             code = _relocated(value)
             is_cell = code.co_filename.startswith(_CELL_PREFIX)
             source = "".join(linecache.getlines(code.co_filename)) if is_cell else ""
-            return _code, (self.dispatch_table[CodeType](code)[1], source)
+            return _code, (self.dispatch_table[CodeType](code)[1], code.co_filename, source)
         if (reduced := objects.reduce(value)) is not NotImplemented:
             return reduced
         if type(value) is _CACHED_FUNCTION and (
@@ -117,7 +117,7 @@ def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
 
 
 def _relocated(code: CodeType) -> CodeType:
-    """Moves the code of a cell to a file of its own lines, which no kernel or other edit changes."""
+    """Moves the code of a cell to a file of its own lines, which is the same in any kernel."""
     file, first = code.co_filename, code.co_firstlineno
     if file.startswith(_CELL_PREFIX) or os.path.isfile(file):
         return code
@@ -150,8 +150,9 @@ def _line_numbers(code: CodeType) -> Iterator[int]:
             yield from _line_numbers(constant)
 
 
-def _code(arguments: tuple[Any, ...], source: str) -> CodeType:
-    code = CodeType(*arguments)
+def _code(arguments: tuple[Any, ...], file: str, source: str) -> CodeType:
+    # Some versions of cloudpickle leave out the file.
+    code = CodeType(*arguments).replace(co_filename=file)
     if source:
         _register_source(code.co_filename, source)
         if sys.excepthook is sys.__excepthook__ and sys.version_info < (3, 13):

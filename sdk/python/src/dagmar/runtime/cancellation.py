@@ -87,7 +87,7 @@ def _terminate() -> NoReturn:
 
 @coroutine
 def cancellable(awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
-    """Awaits the function of a step, which gets `Cancelled` at the `await` where it is suspended."""
+    """Awaits the function of a step, which gets `Cancelled` where it is suspended."""
     global _task
     _task = sys.modules["asyncio"].current_task()
     steps = awaitable.__await__()

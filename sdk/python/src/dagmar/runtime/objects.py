@@ -59,7 +59,9 @@ def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) 
             failure = error
     elif isinstance(failure, NotImportableError):
         advice = f"; {by_value.INSTALL_ADVICE}"
-    raise ValueError(f"`{name}` of type {type(value).__name__} cannot be pickled: {failure}{advice}")
+    raise ValueError(
+        f"`{name}` of type {type(value).__name__} cannot be pickled: {failure}{advice}"
+    )
 
 
 def _write_with(pickler: Any, value: object, file: BinaryIO, is_stable: bool) -> list[Any]:

@@ -152,11 +152,11 @@ def plain_paths(value: Any, depth: int = _SEARCHED_DEPTH) -> Iterator[str]:
     """The paths near the top of a value that are neither a `File` nor a `Dir`."""
     if isinstance(value, getattr(sys.modules.get("pathlib"), "PurePath", ())):
         if not isinstance(value, values.Link):
-            yield os.fspath(value)
+            yield str(value)
     elif depth:
         fields = outputs.model_fields(value) if hasattr(value, "__dataclass_fields__") else value
-        items = fields.values() if isinstance(fields, dict) else fields
         if isinstance(fields, (dict, list, tuple)):
+            items = fields.values() if isinstance(fields, dict) else fields
             for item in islice(items, _SEARCHED_ELEMENTS):
                 yield from plain_paths(item, depth - 1)
 

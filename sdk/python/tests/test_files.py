@@ -1,0 +1,112 @@
+"""`File`, `Dir` and `scratch`."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from pathlib import Path
+
+import pytest
+
+from dagmar import Dir, File, scratch
+from harness import Project
+
+STEPS = """
+    from __future__ import annotations
+    import tempfile
+    from pathlib import Path
+    import dagmar as dg
+
+    def anywhere() -> tuple[dg.File, dict[str, dg.Dir | None]]:
+        directory = Path(tempfile.mkdtemp(dir=OUTSIDE))
+        (directory / "a.txt").write_text("one")
+        dg.scratch("sub/b.txt").write_text("two")
+        return str(dg.scratch("sub/b.txt")), {"some": directory, "none": None}
+
+    def show(value):
+        file, directories = value
+        print(type(file).__name__, file.read_text(), directories["none"])
+        print([(it.name, it.read_text()) for it in directories["some"].iterdir()])
+
+    def missing(): return dg.File("absent.txt")
+
+    def plain():
+        dg.scratch("a.txt").write_text("one")
+        return dg.scratch("a.txt")
+
+    def read(value): value.read_text()
+"""
+
+
+def run(project: Project, first: str, second: str, expect: int) -> None:
+    outside = str(project.root.parent)
+    project.write("steps.py", STEPS.replace("OUTSIDE", repr(outside)))
+    pipeline = f"""
+        steps:
+          a: {{command_type: python, command: steps.{first}, returns: [value]}}
+          b: {{command_type: python, command: steps.{second}, needs: [a]}}
+    """
+    project.run(pipeline, "--isolated", expect=expect)
+
+
+def test_annotated_paths_are_stored_from_anywhere(project: Project) -> None:
+    run(project, "anywhere", "show", 0)
+    assert project.logs("b") == "File two None\n[('a.txt', 'one')]\n"
+
+
+def test_missing_file_fails_its_step(project: Project) -> None:
+    run(project, "missing", "read", 1)
+    assert "absent.txt does not exist" in project.logs("a")
+
+
+def test_plain_path_points_to_file(project: Project) -> None:
+    run(project, "plain", "read", 1)
+    assert "later steps will not find; return `dg.File(path)`" in project.logs("a")
+
+
+def test_absent_path_is_explained(project: Project) -> None:
+    project.write("steps.py", "import pathlib\ndef name(): return pathlib.Path('a.txt')")
+    project.write("read.py", "def read(value): value.read_text()")
+    pipeline = """
+        steps:
+          a: {command_type: python, command: steps.name, returns: [value]}
+          b: {command_type: python, command: read.read, needs: [a]}
+    """
+    project.run(pipeline, expect=1)
+    assert "received only the path a.txt" in project.logs("b")
+
+
+def test_behaves_like_a_path(tmp_path: Path) -> None:
+    for name in ("b.txt", "sub/c.txt", "a.txt"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    root = Dir(tmp_path)
+    entries = [(type(it), it.name) for it in root.iterdir()]
+    assert entries == [(File, "a.txt"), (File, "b.txt"), (Dir, "sub")]
+    assert list(root.glob("*")) == list(root.iterdir())
+    file = list(root.rglob("*.txt"))[-1]
+    assert (file.read_text(), repr(file)) == ("sub/c.txt", f"File('{tmp_path}/sub/c.txt')")
+    assert {file: 1}[tmp_path / "sub/c.txt"] == 1  # type: ignore[index]
+    assert type(file.relative_to(root)) is type(tmp_path)
+    assert (type(file.parent), type(file.with_suffix(".csv"))) == (Dir, File)
+    assert file.is_relative_to(root)
+    assert root == Dir(file.parents[1])
+    (root / "x/y").mkdir(parents=True)
+    for other in (copy.copy(file), copy.deepcopy(file), pickle.loads(pickle.dumps(file))):
+        assert (type(other), other) == (File, file)
+
+
+def test_url_keeps_its_scheme() -> None:
+    file = File(Dir("s3://bucket/raw/") / "a.csv")
+    assert str(file) == str(copy.copy(file)) == "s3://bucket/raw/a.csv"
+    assert (str(file.parent), file.name) == ("s3://bucket/raw", "a.csv")
+    assert repr(file.with_suffix(".txt")) == "File('s3://bucket/raw/a.txt')"
+    with pytest.raises(ValueError, match="can be listed only in a task"):
+        file.parent.glob("*")
+
+
+def test_scratch_works_outside_of_a_step() -> None:
+    scratch("a/b.txt").write_text("x")
+    assert (scratch() / "a/b.txt").read_text() == "x"
+    with pytest.raises(ValueError, match="inside of its directory"):
+        scratch("../a")
