@@ -12,6 +12,7 @@ def _steps(project: Project) -> None:
 
 def test_arguments_and_results_are_parameters(project: Project) -> None:
     project.run("""
+        convert_values: true
         parameters:
           day: {type: text, default: '1.10'}
           limits: {low: 1, more: 5}
@@ -41,6 +42,7 @@ def test_arguments_and_results_are_parameters(project: Project) -> None:
 
 def test_numpy_values_nulls_and_nan_are_converted(project: Project) -> None:
     pipeline = """
+        convert_values: true
         parameters: {ids: [1, 2], row: {n: '3', text: null}, day: '2024-01-02', text: null}
         steps:
           a:

@@ -133,7 +133,9 @@ def test_steps_announce_the_values_that_they_read(
     monkeypatch.setenv("DAGMAR_PARAMETERS", str(project / "parameters.json"))
     monkeypatch.setenv("MAGNUS_MAP_VARIABLE", '{"item": 3}')
     mode, target, *returns = step.split()
-    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", mode, target, "", *returns)
+    _, calls = python(
+        project, SDK / "src/dagmar/runtime/main.py", mode, target, "", "text", *returns
+    )
     assert {call for call in calls if call.startswith("value")} == expected
     for index, call in enumerate(calls):
         assert (call == "open parameters.json") == (calls[index - 1] == "ignore")
@@ -145,6 +147,8 @@ def test_project_modules_are_announced_with_their_hash(
     source = "def f(): import colorsys"
     project.write("steps.py", source)
     monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
-    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "")
+    _, calls = python(
+        project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "", "text"
+    )
     digest = sha256(source.encode()).hexdigest()
     assert calls == ["ignore", f"module/{digest}{project / 'steps.py'}"]

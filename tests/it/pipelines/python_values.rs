@@ -114,7 +114,10 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
         let mut submission = Submission::from_record(run_log.record, graph.into(), request);
         submission.run = RunId::new("forged");
         submission.parameters = vec![("inputs".into(), Value::from_json(&inputs))];
-        assert_eq!(target.service.submit(submission.into()).err().map(|it| it.code), Some(Code::Usage));
+        assert_eq!(
+            target.service.submit(submission.into()).err().map(|it| it.code),
+            Some(Code::Usage)
+        );
     });
 }
 
@@ -200,7 +203,7 @@ steps:
     env: {{MKL_NUM_THREADS: "1"}}
     command: cd inner && {} run --run-id r --jobs 2 && {0} logs r/a > ../seen
 "#,
-        project.command(&[]).get_program().display()
+        env!("CARGO_BIN_EXE_test-dagmar")
     ));
     project.write("steps.py", STEPS);
     std::fs::create_dir(project.path("inner")).unwrap();

@@ -113,11 +113,12 @@ class _CellRunner:
             self._add_output("execute_result", bundle, metadata, execution_count=self._count)
         return bool(result.success)
 
-    def _publish(self, bundle: _Node, metadata: _Node | None = None, **_: object) -> None:
-        if "text/plain" in bundle:
+    def _publish(self, data: _Node, metadata: _Node | None = None, **_: object) -> None:
+        # IPython passes `data` by name.
+        if "text/plain" in data:
             # Bypasses the tee, or the cell would contain the text twice.
-            print(bundle["text/plain"], file=sys.__stdout__)
-        self._add_output("display_data", bundle, metadata)
+            print(data["text/plain"], file=sys.__stdout__)
+        self._add_output("display_data", data, metadata)
 
     def _add_output(self, kind: str, bundle: _Node, metadata: _Node | None, **extra: int) -> None:
         encoded = {
