@@ -32,7 +32,7 @@ class DataPath(Link, PosixPath):
         return encoder.encode_path(os.path.abspath(self), "dir" if is_dir else "file")
 
     @property
-    def parent(self) -> Dir:  # type: ignore[override]
+    def parent(self) -> Dir:
         return Dir(os.fspath(PosixPath(self).parent))
 
     def relative_to(self, *other: Any, **options: Any) -> Path:  # type: ignore[override]
