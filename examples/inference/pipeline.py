@@ -3,6 +3,7 @@
 import dagmar as dg
 import onnx
 import onnxruntime
+
 from demo import build_model, read_features
 
 

@@ -133,7 +133,9 @@ def test_steps_announce_the_values_that_they_read(
     monkeypatch.setenv("DAGMAR_PARAMETERS", str(project / "parameters.json"))
     monkeypatch.setenv("MAGNUS_MAP_VARIABLE", '{"item": 3}')
     mode, target, *returns = step.split()
-    _, calls = python(project, SDK / "src/dagmar/runtime/main.py", mode, target, "", *returns)
+    _, calls = python(
+        project, SDK / "src/dagmar/runtime/main.py", mode, target, "", "text", *returns
+    )
     assert {call for call in calls if call.startswith("value")} == expected
     for index, call in enumerate(calls):
         is_unobserved = call == "open parameters.json" or call.startswith("module/")
@@ -142,7 +144,7 @@ def test_steps_announce_the_values_that_they_read(
 
 def run_function(project: Project, source: str) -> list[str]:
     project.write("steps.py", source)
-    return python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "")[1]
+    return python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "", "text")[1]
 
 
 @pytest.mark.parametrize("has_snapshot", [True, False])

@@ -127,16 +127,6 @@ def is_encoded(name: str) -> bool:
     return may_be_encoded and '{"dagmar_' in json.dumps(stored)
 
 
-def replace_references(value: Any, replacement: Callable[[dict[str, Any]], Any]) -> Any:
-    if values.is_reference(value):
-        return replacement(value)
-    if isinstance(value, dict):
-        return {key: replace_references(item, replacement) for key, item in value.items()}
-    if isinstance(value, list):
-        return [replace_references(item, replacement) for item in value]
-    return value
-
-
 def _key(reference: dict[str, Any]) -> str:
     return repr([reference.get(key) for key in (REFERENCE_KEY, "sha256", "name", "executable")])
 

@@ -15,6 +15,8 @@ from typing import Any
 RECORD_SEPARATOR = "\x1e"
 
 _SCALARS = (str, int, bool, type(None))
+#: Data from outside must not pass for a pickle or an expression, which the next step would run.
+_EXECUTABLE_KEYS = ("dagmar_object", "dagmar_expression")
 _INFINITY = float("inf")
 _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
@@ -73,6 +75,8 @@ def convert_key(key: object) -> str:
     plain = _convert(key, False)
     if isinstance(plain, (list, dict)):
         raise TypeError(f"{type(key).__name__} cannot be a JSON key")
+    if plain in _EXECUTABLE_KEYS:
+        raise ValueError(f"the key `{plain}` is reserved")
     return plain if type(plain) is str else json.dumps(plain)
 
 
