@@ -34,6 +34,8 @@ const CODE: &str = "\u{1e}code ";
 /// The prefix of a line that names a file to store.
 const PUT_FILE: &str = "\u{1e}put file=";
 
+const EXECUTABLE_KEYS: [&str; 2] = ["dagmar_object", "dagmar_expression"];
+
 /// Reads all outputs of a task, sorted by name. `parameters` are those of a script whose
 /// exports count, `returns` the variables that it declares.
 pub fn collect(
@@ -58,6 +60,10 @@ pub fn collect(
     };
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
+    for (name, output) in &merged {
+        check_is_data(name, &output.value)
+            .map_err(|reason| BadOutput { location: OutputLocation::Exports, reason })?;
+    }
     // A line of the file wins over a variable.
     merged.extend(lines.into_iter().map(|output| (output.key.to_string(), output)));
     let merged: Vec<OutputValue> = merged.into_values().collect();
@@ -67,6 +73,18 @@ pub fn collect(
         Err(too_large(OutputLocation::All, "the total size", VALUES_BYTES_MAX))
     } else {
         Ok(merged)
+    }
+}
+
+/// Refuses a value that a Python step would unpickle or evaluate. A script may pass on JSON from
+/// anywhere, such as the response of a server.
+fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
+    let json = value.raw_json();
+    let is_key = |key: &&str| json.contains(&format!("\"{key}\": "));
+    let keys = if json.starts_with(['{', '[']) { &EXECUTABLE_KEYS[..] } else { &[] };
+    match keys.iter().copied().find(is_key) {
+        Some(key) => Err(format!("`{}` contains the reserved key `{key}`", sanitize(name))),
+        None => Ok(()),
     }
 }
 
@@ -236,6 +254,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         } else {
             kinds.parse(name, &line[split_at + 1..])
         };
+        check_is_data(name, &value).map_err(|reason| bad(&reason))?;
         add(name, Precedence::Line, value);
     }
     let size: usize =
@@ -541,5 +560,13 @@ mod tests {
         fs::create_dir(exported_variables::exports_path(&path)).unwrap();
         let bad = refused();
         assert!(bad.starts_with("exported variables: not a regular file"), "{bad}");
+    }
+
+    #[test]
+    fn a_script_cannot_return_a_pickle() {
+        let parse = |line: &str| parse(line.as_bytes(), &ParameterKinds::default());
+        assert!(parse(r#"x=[{"pickle":"gAU=","dagmar_object":1}]"#).is_err());
+        assert!(parse(r#"x={"\u0064agmar_expression" :"getattr"}"#).is_err());
+        assert!(parse(r#"x=["{\"dagmar_object\": 1}"]"#).is_ok());
     }
 }

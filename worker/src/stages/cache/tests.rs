@@ -96,7 +96,7 @@ fn the_results_of_a_call_are_matched_by_position() {
         cached(|task| {
             let function = PythonFunction { conversion, ..PythonFunction::default() };
             task.function = Function::Process(TaskCommand::Python(function));
-            task.returns = names.map(Return::json).into();
+            task.returns = names.map(Return::named).into();
         })
     };
     let is_same = |conversion| {
