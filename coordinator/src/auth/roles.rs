@@ -139,7 +139,8 @@ pub fn is_leader_only(path: &str) -> bool {
 /// Streams on which a healthy client may send nothing for hours.
 const IDLE_STREAMS: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
 /// All other streaming methods, except those of peers.
-const STREAMS: [&str; 13] = [
+const STREAMS: [&str; 14] = [
+    "/dagmar.v1.RunService/GetMetrics",
     "/dagmar.v1.RunService/ListArtifacts",
     READ_ARTIFACT,
     "/dagmar.v1.RunService/GetRun",

@@ -116,8 +116,8 @@ def test_parameters_come_from_the_signature(lib: Any) -> None:
         """
         lib.same(data)
 
-    definition = flow.define({"data": "s3://bucket/raw/", "rates": np.array([0.5])})
-    assert definition.parameters == {"data": "s3://bucket/raw/", "rates": [0.5]}
+    definition = flow.define({"data": "s3://bucket/raw", "rates": np.array([0.5])})
+    assert definition.parameters == {"data": "s3://bucket/raw", "rates": [0.5]}
     document = definition.document
     assert [document[key] for key in ("name", "description", "schedule")] == [
         "flow",

@@ -222,8 +222,8 @@ def test_top_level_options_are_rejected_when_nested(nesting: str, option: str, a
 def test_sdk_covers_the_schema(project: Project, definition: str, class_name: str | None) -> None:
     expressed_differently = {"type", "command", "command_type", "executor_config", "sections"}
     expressed_differently |= {"max_time", "use", "from", "with", "dag_definition"}
-    # These belong to `@task`; the classes always convert values, as their ancestors do.
-    expressed_differently |= {"reuse", "convert_values"}
+    # These belong to the decorators; the classes always convert values, as their ancestors do.
+    expressed_differently |= {"reuse", "convert_values", "result"}
     if class_name is None:
         supported = {*option_names(NotebookOptions), *option_names(ShellOptions)}
     else:

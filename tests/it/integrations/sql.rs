@@ -24,7 +24,10 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
         for (sql, expected) in QUERIES {
             let expected =
                 if round == 2 { expected.replace("last|2", "last|4") } else { expected.to_owned() };
-            if !sql.contains("FROM attempts") || round == 1 {
+            // A retry adds attempts.
+            let lists_attempts =
+                sql.contains("FROM attempts") || sql.starts_with("SELECT attempt,");
+            if !lists_attempts || round == 1 {
                 assert_eq!(query(sql), expected, "{sql}");
             }
         }

@@ -144,6 +144,7 @@ fn the_cli_builds_the_same_graph_as_the_program() {
     let project = TestProject::new();
     let program = "import dagmar as dg\ndef hello(): ...\nmain = dg.Pipeline([hello])\n\
                    if __name__ == '__main__':\n    main.compile('program.graph')\n";
+    std::fs::create_dir(project.path("jobs")).expect("the directory is writable");
     project.write("jobs/flow.py", program);
     let mut command = Command::new("python3");
     command.arg("jobs/flow.py").current_dir(project.path(""));

@@ -229,7 +229,9 @@ impl Residents {
     fn key_of(&mut self, start: &StartTrial, function: &PythonFunction, is_copy: bool) -> GroupKey {
         let (task, mut hasher) = (&*start.task, DefaultHasher::new());
         let environment = &task.environment;
-        (function, &environment.python, &environment.working_dir, &task.secrets).hash(&mut hasher);
+        let PythonFunction { path, interpreter, import_as, conversion, .. } = function;
+        (path, interpreter, import_as, conversion).hash(&mut hasher);
+        (&environment.python, &environment.working_dir, &task.secrets).hash(&mut hasher);
         (task.resources, &task.placement.amounts, task.is_traced()).hash(&mut hasher);
         (start.code_snapshot, start.in_place_snapshot, is_copy).hash(&mut hasher);
         for (name, value) in process_arguments(task, &start.scope) {

@@ -82,9 +82,6 @@ impl Defaults<'_> {
         if let Some(warm) = fields.get("warm").and_then(|field| read_warm(field, report)) {
             merged.cold_start = !warm;
         }
-        if let Some(reuse) = fields.get("reuse").and_then(|field| field.boolean(report)) {
-            merged.is_resident = reuse;
-        }
         if let Some(converts) = fields.get("convert_values").and_then(|field| field.boolean(report))
         {
             merged.conversion = ValueConversion::from_key(Some(converts));

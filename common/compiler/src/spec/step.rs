@@ -200,7 +200,8 @@ fn read_task<'t>(
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
     let policy = retry_and_limits::read(fields, report);
-    let settings = defaults.with_overrides(fields, report);
+    let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
+    let settings = Defaults { is_resident, ..defaults.with_overrides(fields, report) };
     let returns = fields.get("returns").map(|field| returns::read(field, report));
     let returns = returns.unwrap_or_default();
     let catalog = fields.get("catalog").map(|field| catalog::read(field, report));

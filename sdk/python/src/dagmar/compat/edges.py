@@ -121,7 +121,7 @@ class _GraphBuilder:
         step = as_step(target)
         existing = self.steps.get(step.name)
         # A plain function refers to the existing step that calls it.
-        if existing is None or getattr(existing, "dagmar_function", None) is not target:
+        if existing is None or getattr(existing, "function", None) is not target:
             self.add(step)
 
     def _link_handler(self, step: Step) -> None:

@@ -294,6 +294,7 @@ class PythonTask(Step):
         super().__init__(name, **options)
         command = locations.import_path(function)
         self.keys = {"command_type": "python", "command": command, **self.keys}
+        self.function = function
 
 
 class AsyncPythonTask(PythonTask):

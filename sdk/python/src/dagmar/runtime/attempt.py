@@ -37,6 +37,15 @@ def end() -> None:
     conversion, is_function = ALL, False
 
 
+def save() -> tuple[str, list[str], bool, int, set[str]]:
+    return conversion, python_values, is_function, began_ns, set(inputs)
+
+
+def restore(saved: tuple[str, list[str], bool, int, set[str]]) -> None:
+    global conversion, python_values, is_function, began_ns, inputs
+    conversion, python_values, is_function, began_ns, inputs = saved
+
+
 def scratch_directory() -> str:
     """Empty outside of a step."""
     return os.environ.get("DAGMAR_SCRATCH", "")

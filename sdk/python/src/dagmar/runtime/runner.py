@@ -184,12 +184,15 @@ def run_inline(function: Any, mode: str, target: str, arguments: list[str]) -> B
     `function` is what `target` stands for there, or None if it is to be imported.
     """
     _PROVIDED[target] = function
+    # The step that started this run may be inline, too.
+    outer = attempt.save()
     try:
         run_mode(mode, target, arguments)
     except BaseException as error:
         return error.with_traceback(_user_frames(error.__traceback__))
     finally:
         _PROVIDED.pop(target, None)
+        attempt.restore(outer)
     return None
 
 

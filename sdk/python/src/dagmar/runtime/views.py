@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from types import FunctionType
 from typing import Any
 
@@ -90,7 +90,7 @@ class _Viewer:
             # Numbers are long, and an array of them is rarely meant to be read.
             size = math.prod(max(length, 1) for length in value.shape) * 32
         else:
-            size = len(value) if hasattr(cls, "__len__") else 0
+            size = len(value) if isinstance(value, Sized) else 0
             size *= 1 if isinstance(value, str) else _ELEMENT_BYTES
         if size > self._remaining or (
             isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX
