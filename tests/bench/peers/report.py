@@ -80,7 +80,7 @@ def markdown_table(results: Results, lines: list[Line], engines: list[str]) -> s
         *([line.label, *(cell(results, line, engine) for engine in engines)] for line in lines),
     ]
     if len(engines) > len(lines):
-        rows = [list(column) for column in zip(*rows)]
+        rows = [list(column) for column in zip(*rows, strict=True)]
     rows.insert(1, ["---", *("--:" for _ in rows[0][1:])])
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND])
 
