@@ -73,11 +73,31 @@ const RETRIES_MAX: usize = 6;
 /// A connection to the owner of a live run, or to a coordinator.
 #[derive(Clone)]
 pub struct Client {
-    runtime: Arc<Runtime>,
+    runtime: Arc<OwnedRuntime>,
     /// Replaced if its coordinator is cut off from the others.
     connection: Arc<Mutex<Connection>>,
     target: CallTarget,
     notices: Notices,
+}
+
+/// A runtime that can be dropped anywhere. A server may drop a stream of responses, and with it
+/// the last client, in a task of its own runtime, where a blocking shutdown would panic.
+struct OwnedRuntime(Option<Runtime>);
+
+impl std::ops::Deref for OwnedRuntime {
+    type Target = Runtime;
+
+    fn deref(&self) -> &Runtime {
+        self.0.as_ref().expect("the runtime is taken only on drop")
+    }
+}
+
+impl Drop for OwnedRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 /// The server and time limit of requests, for error messages.
@@ -114,7 +134,12 @@ impl Client {
     fn new(runtime: Runtime, connection: Connection, server: Server) -> Self {
         let connection = Arc::new(Mutex::new(connection));
         let target = CallTarget { server, timeout: QUERY_TIMEOUT };
-        Client { runtime: Arc::new(runtime), connection, target, notices: Notices::default() }
+        Client {
+            runtime: Arc::new(OwnedRuntime(Some(runtime))),
+            connection,
+            target,
+            notices: Notices::default(),
+        }
     }
 
     /// The connection for calls that this client has no method for.
@@ -663,5 +688,11 @@ mod tests {
             );
             assert!(error.help[1].contains("dagmar resume etl-7"), "{:?}", error.help);
         }
+    }
+
+    #[test]
+    fn the_runtime_of_a_client_can_be_dropped_in_a_task() {
+        let owned = super::OwnedRuntime(Some(super::runtime().unwrap()));
+        super::runtime().unwrap().block_on(async move { drop(owned) });
     }
 }

@@ -163,7 +163,8 @@ impl Terminal {
             (None, "sh") => self.run_script(&block.location, &block.text),
             (None, "python") => {
                 self.save("example.py", &block.text);
-                self.run_script(&block.location, "python example.py");
+                let program = self.project.path("example.py");
+                self.run_script(&block.location, &format!("python {}", program.display()));
             }
             (None, language) => assert!(
                 language == "yaml" || PROSE.contains(&language),
