@@ -36,6 +36,7 @@ def main(program: Path, into: Path) -> None:
     texts = {
         "METADATA": f"Metadata-Version: 2.1\nName: dagmar\nVersion: {version}\n"
         f"Summary: {SUMMARY}\nLicense: Apache-2.0\nRequires-Python: {PYTHON}\n"
+        "Requires-Dist: cloudpickle>=3\n"
         f"Description-Content-Type: text/markdown\n\n{(REPOSITORY / 'README.md').read_text()}",
         "WHEEL": f"Wheel-Version: 1.0\nGenerator: dagmar\nRoot-Is-Purelib: false\n{tags}",
         "LICENSE": (REPOSITORY / "LICENSE").read_text(),
