@@ -127,7 +127,9 @@ fn a_long_series_stays_out_of_the_run_log_and_is_downsampled_on_request() {
             read("a", 0).ok().filter(|metric| metric.points.len() > 1)
         });
         assert!(whole.points.iter().map(|point| point.index).eq(0..40_000));
-        let sampled = read("a", 50).unwrap();
+        let sampled = wait_until("the log is readable", || {
+            read("a", 50).ok().filter(|metric| metric.points.len() > 1)
+        });
         assert_eq!((sampled.count, &*sampled.last_json), (40_000, "39999"));
         assert!(sampled.points.len() <= 50 && sampled.points.contains(&whole.points[12_345]));
         assert_eq!(read("typo", 0).unwrap_err().code, Code::NotFound);
