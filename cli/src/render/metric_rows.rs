@@ -40,7 +40,7 @@ pub struct MetricRow {
     pub error: String,
 }
 
-/// What tells the rows apart, besides their steps.
+/// What distinguishes the rows, besides their steps.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     pub has_runs: bool,

@@ -31,7 +31,7 @@ pub struct Residents {
     step_variables: HashMap<(RunNo, String), u64>,
     /// Counts the uses of pools.
     clock: u64,
-    /// Pools that are given up, until the supervisor is told.
+    /// Released pools, until the supervisor is notified.
     released: Vec<Arc<ResidentFiles>>,
 }
 

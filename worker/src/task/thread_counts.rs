@@ -22,7 +22,7 @@ const VARIABLES: [&str; 9] = [
 ];
 
 /// The default, and then the variables that a user has set, separated by commas. A run that a step
-/// starts needs it in order to tell our values from the user's.
+/// starts needs it to distinguish our values from the user's.
 pub const DEFAULTS: &str = "DAGMAR_THREADS";
 
 /// The variables that are set by a worker's environment, or also by a step's `env`.

@@ -1,6 +1,6 @@
 """Finds out how many values an assignment such as `a, b = f()` asks for.
 
-Python does not tell `__iter__`, so this reads the instruction that the caller is executing.
+`__iter__` does not receive it, so this reads the instruction that the caller is executing.
 """
 
 from __future__ import annotations

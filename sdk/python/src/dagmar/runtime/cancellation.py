@@ -71,7 +71,7 @@ def _on_signal(_number: int, frame: FrameType | None) -> None:
 
 
 def _terminate() -> NoReturn:
-    """The worker tells an eviction from a failure by this signal."""
+    """The worker distinguishes an eviction from a failure by this signal."""
     from atexit import _run_exitfuncs
 
     try:
