@@ -147,10 +147,13 @@ impl TestProject {
         process
     }
 
-    /// The run log, or None if `show` fails.
+    /// The log of the run with this name, or None if there is none.
     pub fn run_log(&self, run: &str) -> Option<Json> {
         let output = self.dagmar(&["show", run, "-o", "json"]);
-        (output.code == Some(0)).then(|| serde_json::from_str(&output.out).expect("stdout is JSON"))
+        let log: Json = (output.code == Some(0))
+            .then(|| serde_json::from_str(&output.out).expect("stdout is JSON"))?;
+        // `show` also accepts a prefix, and a generated name can start with any letter.
+        (run.starts_with('@') || log["run_id"] == run).then_some(log)
     }
 
     /// Running processes of this directory, without zombies.
