@@ -153,7 +153,7 @@ impl TestProject {
         let log: Json = (output.code == Some(0))
             .then(|| serde_json::from_str(&output.out).expect("stdout is JSON"))?;
         // `show` also accepts a prefix, and a generated name can start with any letter.
-        (run.starts_with('@') || log["run_id"] == run).then_some(log)
+        (log["run_id"] == run).then_some(log)
     }
 
     /// Running processes of this directory, without zombies.
