@@ -11,6 +11,11 @@ use crate::json_list;
 use crate::markers::Marker;
 use crate::value::Value;
 
+/// The key of a Python object, which holds its view.
+pub const OBJECT_KEY: &str = "dagmar_object";
+/// The key of a value that Python computes from parameters.
+pub const EXPRESSION_KEY: &str = "dagmar_expression";
+
 /// Inside a string its quotes would be escaped, so it cannot occur there.
 const PREFIX: &str = "{\"dagmar_object\": ";
 

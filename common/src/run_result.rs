@@ -7,12 +7,10 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 
 use crate::data::DataRef;
+use crate::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use crate::record::display::format_data;
 use crate::value::Value;
 
-const EXPRESSION_KEY: &str = "dagmar_expression";
-/// Holds the closest JSON of a pickled value.
-const VIEW_KEY: &str = "dagmar_object";
 const RESERVED_PREFIX: &str = "dagmar_";
 
 /// The expression for the final value of a parameter.
@@ -23,7 +21,7 @@ pub fn parameter(name: &str) -> Value {
 /// Whether a whole value is a pickled Python object.
 pub fn is_pickle(value: &Value) -> bool {
     let first_key = value.raw_json().strip_prefix("{\"");
-    first_key.is_some_and(|rest| rest.starts_with(VIEW_KEY))
+    first_key.is_some_and(|rest| rest.starts_with(OBJECT_KEY))
         || matches!(DataRef::from_value(value), Some(DataRef::Object { .. }))
 }
 
@@ -58,7 +56,7 @@ impl Evaluator<'_> {
             let Json::Array(operands) = self.evaluate(fields.get("of")?)? else { return None };
             return self.apply(operation.as_str()?, &operands);
         }
-        if let Some(view) = fields.get(VIEW_KEY) {
+        if let Some(view) = fields.get(OBJECT_KEY) {
             return (!fields.contains_key("links")).then(|| view.clone());
         }
         if let Some(reference) = DataRef::from_json(json) {

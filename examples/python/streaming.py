@@ -2,28 +2,24 @@
 
 import asyncio
 
-from dagmar import Pipeline, PythonTask
+import dagmar as dg
 
 
+@dg.task
 async def answer(question: str):
     for word in f"You asked: {question}".split():
         yield {"type": "word", "text": word}
         await asyncio.sleep(0.05)
-    yield {"type": "done", "letters": len(question)}
+    yield {"type": "done"}
 
 
-def count(letters: int):
-    print("the question had", letters, "letters")
-
-
-pipeline = Pipeline(
-    [PythonTask("answer", answer, returns=["letters"]), count],
-    parameters={"question": "What is a graph?"},
-)
+@dg.pipeline
+def chat(question: str):
+    answer(question)
 
 
 async def main() -> None:
-    async for event in pipeline.stream():
+    async for event in chat.stream("What is a graph?"):
         print(event.get("text", "(end)"))
 
 

@@ -14,6 +14,7 @@ use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
 use dagmar_common::output::OutputKind;
+use dagmar_common::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_common::scope::Scope;
 use dagmar_common::step_metrics::MetricRecord;
 use dagmar_common::value::Value;
@@ -34,7 +35,7 @@ const CODE: &str = "\u{1e}code ";
 /// The prefix of a line that names a file to store.
 const PUT_FILE: &str = "\u{1e}put file=";
 
-const EXECUTABLE_KEYS: [&str; 2] = ["dagmar_object", "dagmar_expression"];
+const EXECUTABLE_KEYS: [&str; 2] = [OBJECT_KEY, EXPRESSION_KEY];
 
 /// Reads all outputs of a task, sorted by name. `parameters` are those of a script whose
 /// exports count, `returns` the variables that it declares.

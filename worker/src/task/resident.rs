@@ -1,6 +1,7 @@
 //! Which trials a resident process can serve (decision 0069).
 
 use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
+use dagmar_common::python_objects::EXPRESSION_KEY;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
@@ -9,8 +10,6 @@ use super::parameters::Parameters;
 /// Names in `with`, as in `sdk/python/src/dagmar/runtime/calls.py`.
 const CONSTRUCTOR_PREFIX: &str = "_init_";
 const FUNCTION: &str = "_function";
-/// The key of a value that is computed from other entries of `with`.
-const EXPRESSION_KEY: &str = "\"dagmar_expression\"";
 
 /// The function of a task that asks for a resident process, and can have one.
 pub fn resident_function(task: &Task) -> Option<&PythonFunction> {

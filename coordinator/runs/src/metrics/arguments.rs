@@ -5,15 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use dagmar_common::graph::{Graph, MapItems, StepArgument, Task, is_inside};
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
 use dagmar_common::map_items::with_names;
+use dagmar_common::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::record::{AttemptRecord, FrameRecord, RunRecord};
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
-/// Keys of the objects that stand for something else. See the Python SDK's `runtime/values.py`.
-const OBJECT_KEY: &str = "dagmar_object";
-const EXPRESSION_KEY: &str = "dagmar_expression";
+/// The key of a value that is stored as a blob.
 const LARGE_VALUE_KEY: &str = "dagmar_value";
 
 /// Finds the stored value of an entry of `with`.
