@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -277,7 +276,9 @@ class Builder:
         # A generated section has no parameters, and its worker stores what its markers name.
         if self.prefix or not (always or len(text) > _INLINE_CHARS_MAX or _NOT_INLINE.search(text)):
             return None
-        name = f"_constant_{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+        from hashlib import sha256
+
+        name = f"_constant_{sha256(text.encode()).hexdigest()[:12]}"
         self.constants[name] = encoded
         return name
 

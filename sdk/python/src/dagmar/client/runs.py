@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
-from dagmar.client import displays, steps, tables
+from dagmar.client import steps, tables
 from dagmar.client.binary import Response, Target
 from dagmar.client.run_log import parse_time
 from dagmar.client.steps import RunStep, Snapshot
@@ -198,6 +197,8 @@ class Run:
         return f"<Run {self.id!r}{' ' + self.status if self._final else ''}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        from dagmar.client import displays
+
         return displays.bundle(self, "text/html", lambda: displays.run(self))
 
     @property
@@ -283,6 +284,8 @@ class RunList(Sequence[Run]):
 
     def to_pandas(self) -> Any:
         """A data frame with a row for each run: its status, parameters, metrics and result."""
+        from concurrent.futures import ThreadPoolExecutor
+
         tables.pandas()
         with ThreadPoolExecutor(_CONCURRENT_QUERIES) as pool:
             loaded = list(pool.map(lambda run: (run, run.log, run.metrics), self._runs))
@@ -322,6 +325,8 @@ class RunList(Sequence[Run]):
         return repr(self._runs)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        from dagmar.client import displays
+
         return displays.bundle(self, "text/html", lambda: displays.run_list(self._summaries))
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, overload
 
-from dagmar.client import displays, run_log, tables
+from dagmar.client import run_log, tables
 from dagmar.client.run_log import Node
 from dagmar.client.stored import LazyValues, Store
 from dagmar.errors import Error
@@ -144,6 +143,8 @@ class RunStep:
         return f"<RunStep {f'{self.run.id}/{self.path}'!r}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        from dagmar.client import displays
+
         return displays.bundle(self, "text/html", lambda: displays.step(self))
 
     def _node(self) -> Node:
@@ -186,6 +187,8 @@ def find(scope: Node, name: str) -> Node:
             raise KeyError(f"several steps are named `{name}`; use a path such as {examples}")
         names |= {node.name for node in level if node.type}
         level = [child for node in level for child in node.children]
+    from difflib import get_close_matches
+
     similar = get_close_matches(name, names, 1)
     listed = ", ".join(dict.fromkeys(part.name for part in scope.parts[:20])) or "none"
     hint = f"did you mean `{similar[0]}`?" if similar else f"the steps are: {listed}"

@@ -53,4 +53,6 @@ def scratch_directory() -> str:
 
 def private_directory(name: str) -> str:
     """A directory for files that the worker reads when the step ends."""
-    return os.path.join(scratch_directory(), ".dagmar", name)
+    # Every item of a map calls this, and `os.path.join` is slow.
+    scratch = scratch_directory()
+    return f"{scratch}/.dagmar/{name}" if scratch else f".dagmar/{name}"

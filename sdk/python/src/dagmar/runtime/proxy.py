@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,6 +28,8 @@ def address(directory: str) -> Iterator[str]:
 
 
 def main() -> None:
+    import socket
+
     directory = os.environ.pop(SOCKET_VARIABLE)
     request = {"arguments": sys.argv[1:], "environment": dict(os.environ), "directory": os.getcwd()}
     try:

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, metrics, parameters, runner, snapshot, tracing
+from dagmar.runtime import calls, parameters, runner, snapshot, tracing
 from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
@@ -90,7 +90,6 @@ class _Process:
         if os.getpid() != self._pid:
             # The step has forked, and this is its child.
             sys.exit(exit_code)
-        metrics.flush()
         if not _flush_streams():
             sys.exit(exit_code)
         if tracing.IS_TRACED:
