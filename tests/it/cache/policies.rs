@@ -11,6 +11,7 @@ fn variables_count_unless_they_are_ignored_or_belong_to_the_session() {
     EditedProject::new(pipeline).check(&[
         ("echo FLAVOR=a BUILD_NUMBER=1 > $OUT/variables", "s", "a 1"),
         ("echo FLAVOR=a BUILD_NUMBER=2 SSH_TTY=/dev/pts/77 SHLVL=77 > $OUT/variables", "", "a 1"),
+        ("echo FLAVOR=a JPY_PARENT_PID=77 > $OUT/variables", "", "a 1"),
         ("echo FLAVOR=b BUILD_NUMBER=2 > $OUT/variables", "s", "b 2"),
     ]);
 }

@@ -37,6 +37,8 @@ use crate::virtual_environment::{self, VirtualEnvironment};
 
 /// Inherited variables that are never part of a key, because they describe the session or the run
 /// in which Dagmar was started. `*` matches any text.
+///
+/// All others count, because reading a variable is not a system call that the tracer could see.
 pub const SESSION_VARIABLES: &[&str] = &[
     // The shell.
     "PWD",
@@ -64,6 +66,9 @@ pub const SESSION_VARIABLES: &[&str] = &[
     "WEZTERM_*",
     "WT_SESSION",
     "ZELLIJ*",
+    // The Jupyter kernel.
+    "JPY_PARENT_PID",
+    "JPY_SESSION_NAME",
     // The login.
     "SSH_*",
     "DISPLAY",
