@@ -1,10 +1,12 @@
 """How steps import the functions of a pipeline program."""
 
+import os
+import sys
 from collections.abc import Callable
 
 import pytest
 
-from harness import Project
+from harness import SDK, Project
 
 
 def test_program_without_a_main_guard_runs_once(project: Project) -> None:
@@ -81,3 +83,48 @@ def test_function_that_steps_cannot_import_is_rejected(
         f"dagmar.PythonTask('a', {arguments})",
     ]
     assert message in project.python("-c", "\n".join(program), check=False).stderr
+
+
+@pytest.mark.parametrize("file", ["flow.py", "src/package/flow.py"])
+def test_launchers_share_the_cache(
+    project: Project, monkeypatch: pytest.MonkeyPatch, file: str
+) -> None:
+    source = """
+        import uuid, dagmar as dg
+        @dg.task(cache=True)
+        def draw(): return uuid.uuid4().hex
+        @dg.pipeline
+        def flow(): return draw()
+        if __name__ == "__main__":
+            print(flow.run().result)
+    """
+    project.write("src/package/__init__.py")
+    project.write(file, source)
+    env = {"PYTHONPATH": f"{SDK / 'src'}:{project / 'src'}", "PYTHONDONTWRITEBYTECODE": "1"}
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    project.dagmar("run", file, "--run-id", "r")
+    module = file.removeprefix("src/").removesuffix(".py").replace("/", ".")
+    for arguments in [file], ["-m", module]:
+        assert project.python(*arguments, env=env).stdout.strip() in str(project.run_log())
+
+
+def test_a_script_in_a_package_keeps_its_siblings_first(project: Project) -> None:
+    project.write("src/package/__init__.py")
+    project.write("src/package/util.py")
+    project.write("src/util.py")
+    source = "from dagmar.authoring import locations\nprint(*locations.search_path())"
+    project.write("src/package/flow.py", source)
+    result = project.python("src/package/flow.py", env={"PYTHONPATH": f"{SDK / 'src'}:src"})
+    assert result.stdout == "src/package src\n"
+
+
+def test_another_active_environment_is_replaced(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from dagmar.client.binary import environment
+
+    project.write("other/bin/keep")
+    os.symlink(sys.executable, project / "other/bin/python3")
+    monkeypatch.setenv("VIRTUAL_ENV", str(project / "other"))
+    assert environment().get("VIRTUAL_ENV") in (None, sys.prefix)

@@ -157,18 +157,39 @@ def search_path() -> list[str]:
             else:
                 before.append(directory)
     before = list(filter(None, [*before, script_dir]))
+    # The path is in the cache key. `python FILE` searches the script's package first, whereas
+    # `python -m` and `dagmar run` do not, so use their order unless it changes an import.
+    if script_dir and _is_package(script_dir):
+        others = [path for path in before if path != script_dir]
+        if not _would_shadow(script_dir, [os.path.abspath(path) for path in others]):
+            before = [*others, script_dir]
     return list(dict.fromkeys([*before, "", *after] if after else before))
 
 
-def _would_shadow(directory: str, installed: list[str]) -> bool:
-    """Whether a directory has a module that one of the `installed` directories also has."""
+def _is_package(directory: str) -> bool:
+    return os.path.isfile(os.path.join(directory, "__init__.py"))
+
+
+def import_root(path: str) -> tuple[str, str]:
+    """The directory above all packages that contain a file, and its module name from there."""
+    root, name = os.path.split(os.path.splitext(path)[0])
+    parts = [] if name == "__init__" else [name]
+    # Steps get only the project, so a package around it does not count.
+    while root != os.getcwd() and _is_package(root):
+        root, package = os.path.split(root)
+        parts.insert(0, package)
+    return root, ".".join(parts)
+
+
+def _would_shadow(directory: str, others: list[str]) -> bool:
+    """Whether a directory has a module that one of the `others` also has."""
     from importlib.machinery import PathFinder
 
     # A step imports the program only for its functions, and must not depend on this listing.
-    if not installed or IS_TRACED:
+    if not others or IS_TRACED:
         return False
     names = {name.partition(".")[0] for name in os.listdir(directory)}
-    return any(PathFinder.find_spec(name, installed) for name in names - {"", "__pycache__"})
+    return any(PathFinder.find_spec(name, others) for name in names - {"", "__pycache__"})
 
 
 def with_search_path(keys: dict[str, Any], paths: Sequence[str] | None = None) -> dict[str, Any]:
@@ -251,7 +272,7 @@ def _module_name(module: ModuleType, function: str) -> str:
                 " import it; move it to a file such as `steps.py`, and import it from there"
             )
         # The spec exists if Python was started with `-m package.module`.
-        name = spec.name if spec else os.path.splitext(os.path.basename(file))[0]
+        name = spec.name if spec else _script_name(file)
     if not file or _is_installed(file):
         return name
     stem = os.path.splitext(relative(file))[0].removesuffix("/__init__")
@@ -263,6 +284,13 @@ def _module_name(module: ModuleType, function: str) -> str:
             " use `_` instead"
         )
     return stem.replace(os.sep, ".")
+
+
+def _script_name(file: str) -> str:
+    """The name that `dagmar run` would give a script if steps can import that, or else its own."""
+    stem = os.path.splitext(relative(file))[0]
+    own, (_, qualified) = os.path.basename(stem), import_root(os.path.abspath(file))
+    return qualified if qualified != own and _resolves_to(qualified, stem) else own
 
 
 def _resolves_to(name: str, stem: str) -> bool:

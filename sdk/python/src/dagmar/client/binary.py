@@ -44,12 +44,27 @@ def binary() -> str:
 
 def environment() -> dict[str, str]:
     """The environment for the binary, such that steps use the interpreter of this process."""
-    removed = ("VIRTUAL_ENV", RETRY_VARIABLE, SOCKET_VARIABLE)
+    removed = (RETRY_VARIABLE, SOCKET_VARIABLE)
     env = {name: value for name, value in os.environ.items() if name not in removed}
+    # Variables are in the cache key, so a needless change would not share it with `dagmar run`.
+    if _selects_this_interpreter(env):
+        return env
+    env.pop("VIRTUAL_ENV", None)
     if sys.prefix != sys.base_prefix:
         return {**env, "VIRTUAL_ENV": sys.prefix}
     path = [os.path.dirname(sys.executable), env.get("PATH", os.defpath)]
     return {**env, "PATH": os.pathsep.join(path)}
+
+
+def _selects_this_interpreter(env: Mapping[str, str]) -> bool:
+    active = env.get("VIRTUAL_ENV")
+    path = env.get("PATH", "") if active is None else os.path.join(active, "bin")
+    found = shutil.which("python3", path=path)
+    if found is None or not os.path.isabs(found):
+        return False
+    # Virtual environments link to the same file, so the directory must match too.
+    directories = os.path.dirname(found), os.path.dirname(sys.executable)
+    return os.path.samefile(found, sys.executable) and os.path.samefile(*directories)
 
 
 @contextmanager

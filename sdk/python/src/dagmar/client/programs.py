@@ -41,7 +41,7 @@ class LoadError(Exception):
 def import_file(file: str, recorded_name: str, recorded_path: str | None) -> ModuleType:
     """Imports a program. For a retry, the other arguments say how its steps have imported it."""
     path = os.path.abspath(file)
-    root, name = _import_root(path)
+    root, name = locations.import_root(path)
     if recorded_path is None:
         before, after = _search_path(path, root)
     else:
@@ -60,17 +60,6 @@ def import_file(file: str, recorded_name: str, recorded_path: str | None) -> Mod
         raise LoadError(f"steps cannot import {file}, because {reason}", help=["rename the file"])
     sys.argv = [file]
     return runner.import_user_module(found)
-
-
-def _import_root(path: str) -> tuple[str, str]:
-    """The directory above all packages that contain a file, and its module name from there."""
-    root, name = os.path.split(os.path.splitext(path)[0])
-    parts = [] if name == "__init__" else [name]
-    # Steps get only the project, so a package around it does not count.
-    while root != os.getcwd() and os.path.isfile(os.path.join(root, "__init__.py")):
-        root, package = os.path.split(root)
-        parts.insert(0, package)
-    return root, ".".join(parts)
 
 
 def _search_path(path: str, root: str) -> tuple[list[str], list[str]]:
