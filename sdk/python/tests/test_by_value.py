@@ -136,3 +136,25 @@ def test_class_of_a_script_keeps_its_identity(project: Project) -> None:
     """
     project.write("flow.py", textwrap.dedent(script))
     assert project.python("flow.py").stdout == "True False\n"
+
+
+def test_pickling_an_instance_does_not_change_the_bytes_of_its_class(project: Project) -> None:
+    cells(project, DEFINITIONS, "send('before', fit); send('result', fit(1)); send('after', fit)")
+    assert project.read("before") == project.read("after")
+
+
+def test_the_variable_that_cannot_be_pickled_is_named(project: Project) -> None:
+    source = """
+        import sqlite3, dagmar as dg
+        con = sqlite3.connect(":memory:")
+        def query(n): return query(n - 1) if n else [con.execute(it) for it in ["select 1"]]
+        @dg.task
+        def db(): return query(1)
+        @dg.pipeline
+        def flow(): return db()
+        flow.run()
+    """
+    error = project.python("-c", textwrap.dedent(source), check=False).stderr
+    assert "`db` of type function cannot be pickled" in error
+    assert "`query` uses the global variable `con` of type Connection" in error
+    assert "create that object inside the function" in error

@@ -341,7 +341,7 @@ class Inputs(ReferenceEncoder):
     def _entry(self, name: str, value: object) -> Any:
         if isinstance(node := node_of(value), Variable):
             return f"${self._step.use(node)}"
-        encoded = self.encode(value, name)
+        encoded = self.encode(value, self._step.name if name == calls.FUNCTION else name)
         if constant := self._builder.constant(encoded):
             return f"${constant}"
         return f"${encoded}" if isinstance(encoded, str) and encoded.startswith("$") else encoded

@@ -11,7 +11,8 @@ import linecache
 import os
 import sys
 from collections.abc import Callable, Iterator
-from types import CodeType, ModuleType
+from contextlib import suppress
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
@@ -176,6 +177,8 @@ def _reduce_class(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     A class of a cell is identified by its name, like one of a module. Any other has a random key.
     """
     create, (*arguments, random_key, extra), state, _, _, fill = reduced
+    # `copyreg` caches this on a class when the first instance is pickled or copied.
+    state[0].pop("__slotnames__", None)
     if cls.__module__ == "__main__" and locations.find_by_name(cls) is cls:
         key = cls.__qualname__
     else:
@@ -207,3 +210,52 @@ def _fill(cls: type, content: tuple[Callable[[type, Any], object], Any]) -> None
         _UNFILLED.remove(cls)
         fill, state = content
         fill(cls, state)
+
+
+# Errors
+
+
+def blame(value: object, can_pickle: Callable[[object], bool]) -> str:
+    """Names the variable that keeps a function in `value` from being pickled; "" if none does."""
+    seen = {id(value): value}
+
+    def search(owner: object) -> str:
+        for use, part in _parts(owner):
+            if id(part) in seen:
+                continue
+            seen[id(part)] = part
+            if can_pickle(part):
+                continue
+            if deeper := search(part):
+                return deeper
+            # A definition can fail only because it refers back to its user.
+            if use and not objects.is_definition(part):
+                return f"{use} of type {type(part).__name__}"
+        return ""
+
+    return search(value)
+
+
+def _parts(value: Any) -> Iterator[tuple[str, object]]:
+    """What travels with a value. The variables of a function come with a description."""
+    if not isinstance(value, FunctionType):
+        if callable(value):
+            wrapped = [getattr(value, name, None) for name in ("func", "__func__")]
+            yield from (("", it) for it in [*wrapped, *getattr(value, "__dict__", {}).values()])
+        return
+    uses = f"`{value.__qualname__.rpartition('<locals>.')[2]}` uses the"
+    for name in _global_names(value.__code__):
+        if name in value.__globals__:
+            yield f"{uses} global variable `{name}`", value.__globals__[name]
+    for name, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):
+        with suppress(ValueError):
+            yield f"{uses} outer variable `{name}`", cell.cell_contents
+
+
+def _global_names(code: CodeType) -> Iterator[str]:
+    import dis
+
+    yield from (it.argval for it in dis.get_instructions(code) if it.opname == "LOAD_GLOBAL")
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from _global_names(constant)

@@ -57,11 +57,25 @@ def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) 
             raise
         except Exception as error:
             failure = error
+        if use := by_value.blame(value, lambda part: _can_pickle(pickler, part)):
+            advice = (
+                f"; {use}, which would have to travel with its code; create that object inside"
+                " the function, or move both to a module and import the function"
+            )
     elif isinstance(failure, NotImportableError):
         advice = f"; {by_value.INSTALL_ADVICE}"
     raise ValueError(
         f"`{name}` of type {type(value).__name__} cannot be pickled: {failure}{advice}"
     )
+
+
+def _can_pickle(pickler: Any, value: object) -> bool:
+    with open(os.devnull, "wb") as file:
+        try:
+            _write_with(pickler, value, file, is_stable=False)
+        except Exception:
+            return False
+    return True
 
 
 def _write_with(pickler: Any, value: object, file: BinaryIO, is_stable: bool) -> list[Any]:
