@@ -466,6 +466,7 @@ fn recovered_lease(fence: Fence, open: OpenTrial, adopted: Option<ExitCause>) ->
                 ExitCause::Killed => Some(StopCause::NotLeased),
                 ExitCause::Natural
                 | ExitCause::TimeLimit
+                | ExitCause::LoadTimeLimit
                 | ExitCause::Shutdown
                 | ExitCause::Deadline => None,
             },

@@ -343,6 +343,21 @@ def test_a_timeout_ends_the_process(local: Runs) -> None:
     assert "time" in local.log()["steps"]["b"]["attempts"][0]["message"]
 
 
+def test_the_timeout_starts_after_the_constructor(local: Runs) -> None:
+    code = """
+        class Model:
+            def __init__(self):
+                time.sleep(0.3)
+                note("loaded")
+
+            def __call__(self):
+                time.sleep(600)
+    """
+    local.run(code, {"a": call("Model", timeout="50ms")}, expect=1)
+    assert local.notes() == ["loaded"]
+    assert "time" in local.log()["steps"]["a"]["attempts"][0]["message"]
+
+
 def test_a_failed_constructor_is_tried_again(local: Runs) -> None:
     code = """
         class Model:

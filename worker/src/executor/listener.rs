@@ -7,11 +7,13 @@ use dagmar_common::code_identity;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartedTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
+use dagmar_common::record::display::format_span_short;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_supervisor::protocol::{
     self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
 };
+use dagmar_supervisor::time_limit::load_limit_us;
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
@@ -177,7 +179,11 @@ impl Listener {
                 let is_reported_oom = code_outputs.len() < identities;
                 let is_oom = is_reported_oom || was_killed(&status) && self.shared.oom.claim_kill();
                 let out_of_memory = TrialStatus::Failed(ExitReason::OutOfMemory);
-                (if is_oom { out_of_memory } else { status }, code_outputs, String::new())
+                let message = match running.task_and_dir.0.time_limit {
+                    Some(limit) if exited.cause == ExitCause::LoadTimeLimit => load_timeout(limit),
+                    _ => String::new(),
+                };
+                (if is_oom { out_of_memory } else { status }, code_outputs, message)
             }
         };
         self.shared.trials().cold_steps.record_status(running.fork_step, &status);
@@ -311,7 +317,9 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
     Some(match (exited.cause, exited.exit) {
         (ExitCause::Killed | ExitCause::Shutdown | ExitCause::Deadline, _) => return None,
         (ExitCause::Stopped, _) => TrialStatus::Cancelled,
-        (ExitCause::TimeLimit, _) => TrialStatus::Failed(ExitReason::TimeLimit),
+        (ExitCause::TimeLimit | ExitCause::LoadTimeLimit, _) => {
+            TrialStatus::Failed(ExitReason::TimeLimit)
+        }
         (ExitCause::Natural, ProcessExit::Code(0)) => TrialStatus::Succeeded,
         (ExitCause::Natural, ProcessExit::Code(code)) => {
             TrialStatus::Failed(ExitReason::Code(code))
@@ -320,6 +328,15 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
             TrialStatus::Failed(ExitReason::Signal(signal))
         }
     })
+}
+
+/// The error of a step with this time limit whose resident process took too long to load.
+fn load_timeout(time_limit: Span) -> String {
+    let limit = format_span_short(Span(load_limit_us(time_limit.0)));
+    format!(
+        "timed out while loading: the import and the constructor took more than {limit}; if they \
+         need that long, set a `timeout` above it"
+    )
 }
 
 /// Whether the process, or the last one that a shell started, was killed.

@@ -35,6 +35,7 @@ pub mod sync;
 mod sys;
 mod task;
 mod task_table;
+pub mod time_limit;
 
 use std::io;
 use std::os::fd::OwnedFd;

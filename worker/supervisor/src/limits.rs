@@ -75,6 +75,10 @@ pub const FORK_KEYS_MAX: usize = 64;
 /// How long a fork server may take to respond before it is killed. Its forks keep running.
 pub const FORK_SERVER_TIMEOUT_US: u64 = 5_000_000;
 
+/// How long a resident process may take to load, unless the time limit of its task is longer or it
+/// has none. Then it is stopped, and the task has timed out.
+pub const RESIDENT_LOAD_LIMIT_MIN_US: u64 = 30 * 60_000_000;
+
 /// How long a resident process may take to exit once it is no longer needed. Then it is killed.
 pub const RESIDENT_EXIT_GRACE_US: u64 = 5_000_000;
 

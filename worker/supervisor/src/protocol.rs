@@ -234,6 +234,8 @@ pub enum ExitCause {
     Shutdown,
     /// An exclusive task was stopped at its deadline: no leader had extended it.
     Deadline,
+    /// A resident process took too long to load.
+    LoadTimeLimit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@
 //! of that pool. If there is none it starts like any other, and its process joins the pool. A
 //! process keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
 //!
-//! File 3 of the process is a socket. The process answers each task with one byte, its exit code,
-//! and exits at the end of the stream. A further task is a length and a list of strings: the number
-//! of arguments, the arguments (none if they are the same again), and the changes to the
-//! environment. `sdk/python/src/dagmar/runtime/resident.py` is the other side.
+//! File 3 of the process is a socket. The process sends messages of two bytes: [`LOADED`] once, and
+//! [`FINISHED`] for each task. It exits at the end of the stream. A further task is a length and a
+//! list of strings: the number of arguments, the arguments (none if they are the same again), and
+//! the changes to the environment. `sdk/python/src/dagmar/runtime/resident.py` is the other side.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -25,6 +25,34 @@ use crate::packed::{PackedStrings, PackedView};
 use crate::protocol::{Event, ExitCause, ProcessExit, Stream};
 use crate::spawn::Job;
 use crate::task::Task;
+
+/// The task has ended. The second byte is its exit code.
+const FINISHED: u8 = 0;
+/// The import and the constructor have succeeded, and the task's own time starts.
+const LOADED: u8 = 1;
+
+/// What a process has sent since the last read.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Messages {
+    has_loaded: bool,
+    exit_code: Option<u8>,
+}
+
+impl Messages {
+    /// Reads all that one task can send.
+    fn receive(socket: BorrowedFd<'_>) -> Self {
+        let (mut bytes, mut messages) = ([0; 4], Messages::default());
+        let received = rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT);
+        for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(2) {
+            match *message {
+                [FINISHED, code] => messages.exit_code = Some(code),
+                [LOADED, _] => messages.has_loaded = true,
+                _ => {}
+            }
+        }
+        messages
+    }
+}
 
 /// A task for a resident process.
 #[derive(Clone, Copy, Debug)]
@@ -134,12 +162,6 @@ impl Resident {
             }
         }
     }
-
-    fn receive_exit_code(&self) -> Option<u8> {
-        let mut code = [0];
-        let received = rustix::net::recv(&self.socket, &mut code, RecvFlags::DONTWAIT);
-        matches!(received, Ok((1, _))).then_some(code[0])
-    }
 }
 
 /// What turns one environment into another: `name=value` sets a variable, and `name` removes one.
@@ -186,13 +208,22 @@ impl Supervisor {
         }
     }
 
-    /// Ends the task of a resident process, if the process has answered.
+    /// Starts the time of a task whose process has loaded, and ends a task that has finished.
     pub(crate) fn receive_from_resident(&mut self, slot: u32, now: u64) {
         let Some(task) = self.tasks.get_mut(slot) else { return };
         let Some(process) = &mut task.process else { return };
         let is_stopped = process.cause() != ExitCause::Natural;
         let Some(resident) = &mut process.resident else { return };
-        let Some(code) = resident.receive_exit_code().filter(|_| !task.is_idle) else { return };
+        let Messages { has_loaded, exit_code } = Messages::receive(resident.socket());
+        if has_loaded {
+            process.time_limit.end_loading(now);
+        }
+        let Some(code) = exit_code.filter(|_| !task.is_idle) else {
+            if has_loaded && let Some(due) = task.due() {
+                self.tasks.set_timer(slot, Some(due));
+            }
+            return;
+        };
         if is_stopped {
             // Its helpers got the signal, too. The task ends with the process.
             return resident.dismiss();
@@ -258,6 +289,20 @@ mod tests {
         let mut packed = PackedStrings::new();
         strings.iter().for_each(|text| assert!(packed.push(text.as_bytes())));
         packed
+    }
+
+    #[test]
+    fn messages_arrive_one_by_one_or_together() {
+        let (socket, peer) = socket_pair().unwrap();
+        let receive = |bytes: &[u8]| {
+            rustix::io::write(&peer, bytes).unwrap();
+            let Messages { has_loaded, exit_code } = Messages::receive(socket.as_fd());
+            (has_loaded, exit_code)
+        };
+        assert_eq!(receive(&[LOADED, 0]), (true, None));
+        assert_eq!(receive(&[FINISHED, LOADED]), (false, Some(LOADED)));
+        assert_eq!(receive(&[LOADED, 0, FINISHED, 0]), (true, Some(0)));
+        assert_eq!(Messages::receive(socket.as_fd()), Messages::default());
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::output::{Pipe, TaskOutput};
 use crate::protocol::{ExitCause, Exited, ProcessExit, Spawn, Started};
 use crate::residents::Resident;
 use crate::spawn::Spawned;
+use crate::time_limit::TimeLimit;
 
 pub struct Task {
     pub fence: u64,
@@ -69,7 +70,7 @@ pub struct Process {
     started_wall_us: i64,
     started_at: u64,
     cause: ExitCause,
-    limit_at: Option<u64>,
+    pub time_limit: TimeLimit,
     /// End of the grace, once the task was asked to stop.
     kill_at: Option<u64>,
     leader_exit: Option<LeaderExit>,
@@ -105,6 +106,7 @@ impl Task {
 
     pub fn start(&mut self, spawned: Spawned) -> &mut Process {
         let [stdout, stderr] = spawned.pipes;
+        let is_loading = spawned.resident.is_some();
         self.process.insert(Process {
             pid: spawned.pid,
             pidfd: spawned.pidfd,
@@ -118,7 +120,7 @@ impl Task {
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,
-            limit_at: self.time_limit_us.map(|limit| spawned.boot_us.saturating_add(limit)),
+            time_limit: TimeLimit::start(self.time_limit_us, is_loading, spawned.boot_us),
             kill_at: None,
             leader_exit: None,
         })
@@ -130,7 +132,7 @@ impl Task {
             output: TaskOutput::new(self.fence, self.output_max, self.masks.take()),
             started_wall_us: clock::wall_us(),
             started_at: now,
-            limit_at: self.time_limit_us.map(|limit| now.saturating_add(limit)),
+            time_limit: process.time_limit.next(self.time_limit_us, now),
             ..process
         });
     }
@@ -174,9 +176,10 @@ impl Task {
         if process.kill_at.is_some_and(|at| at <= now) {
             process.kill_at = None;
             process.signal(Signal::KILL);
-        } else if !self.is_idle && process.limit_at.is_some_and(|at| at <= now) {
-            process.limit_at = None;
-            process.stop(ExitCause::TimeLimit, now.saturating_add(grace_us));
+        } else if !self.is_idle
+            && let Some(cause) = process.time_limit.take_expired(now)
+        {
+            process.stop(cause, now.saturating_add(grace_us));
         }
     }
 
@@ -186,7 +189,7 @@ impl Task {
         if process.leader_exit.is_some() {
             None
         } else {
-            process.kill_at.or(process.limit_at.filter(|_| !self.is_idle))
+            process.kill_at.or(process.time_limit.expires_at().filter(|_| !self.is_idle))
         }
     }
 }
@@ -266,7 +269,11 @@ impl Process {
     pub fn is_stopping(&self) -> bool {
         matches!(
             self.cause,
-            ExitCause::Stopped | ExitCause::TimeLimit | ExitCause::Shutdown | ExitCause::Deadline
+            ExitCause::Stopped
+                | ExitCause::TimeLimit
+                | ExitCause::LoadTimeLimit
+                | ExitCause::Shutdown
+                | ExitCause::Deadline
         )
     }
 

@@ -235,6 +235,7 @@ impl<'a> Fields<'a> {
             3 => ExitCause::Killed,
             4 => ExitCause::Shutdown,
             5 => ExitCause::Deadline,
+            6 => ExitCause::LoadTimeLimit,
             _ => return None,
         })
     }

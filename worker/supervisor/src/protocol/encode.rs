@@ -270,5 +270,6 @@ fn cause_code(cause: ExitCause) -> u8 {
         ExitCause::Killed => 3,
         ExitCause::Shutdown => 4,
         ExitCause::Deadline => 5,
+        ExitCause::LoadTimeLimit => 6,
     }
 }

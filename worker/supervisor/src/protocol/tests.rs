@@ -84,6 +84,7 @@ fn events() -> Vec<Event<'static>> {
         Event::PoolReleased { pool: u64::MAX },
         Event::Rejected { fence: 9, started: true },
         Event::Exited(Exited { cause: ExitCause::Deadline, ..exited }),
+        Event::Exited(Exited { cause: ExitCause::LoadTimeLimit, ..exited }),
         Event::SpawnFailed { fence: 9, stage: SpawnStage::Guard, errno: 2 },
         Event::TaskList(vec![
             ListedTask { fence: 1, started: None, cause: ExitCause::Natural },

@@ -15,6 +15,7 @@ from dagmar.runtime import calls, metrics, parameters, runner, snapshot, tracing
 from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
+_FINISHED, _LOADED = 0, 1
 _LENGTH_BYTES = 4
 #: Most steps are shorter than this, and take a single read.
 _FIRST_READ_BYTES = 4 << 10
@@ -34,10 +35,10 @@ def main() -> None:
     arguments = ENVIRONMENT.get(_ARGUMENTS)
     parameters.unset_variable(_ARGUMENTS)
     runner.set_up_process(target, aliases)
-    process = _Process(mode, target)
+    process = _Process(mode, target, socket)
     while True:
         exit_code = process.run_step(arguments, returns)
-        os.write(socket, bytes([exit_code]))
+        os.write(socket, bytes([_FINISHED, exit_code]))
         process.reset(has_failed=exit_code != 0)
         if not (strings := _receive(socket)):
             break
@@ -68,8 +69,8 @@ def _receive(socket: int) -> list[bytes]:
 class _Process:
     """The state in which each step starts: that after the function was imported and constructed."""
 
-    def __init__(self, mode: str, target: str) -> None:
-        self._mode, self._target = mode, target
+    def __init__(self, mode: str, target: str, socket: int) -> None:
+        self._mode, self._target, self._socket = mode, target, socket
         self._pid = os.getpid()
         self._is_loaded = False
         self._descriptors = {fd: os.dup(fd) for fd in (1, 2)}
@@ -124,6 +125,7 @@ class _Process:
         calls.load(function)
         self._is_loaded = True
         self._remember()
+        os.write(self._socket, bytes([_LOADED, 0]))
 
     def _remember(self) -> None:
         self._variables = dict(ENVIRONMENT)

@@ -1,0 +1,92 @@
+//! When a running task is out of time.
+
+use crate::limits::RESIDENT_LOAD_LIMIT_MIN_US;
+use crate::protocol::ExitCause;
+
+/// The clock of one task. While its resident process loads, the limit for loading applies instead
+/// of the task's own.
+#[derive(Clone, Copy, Debug)]
+pub struct TimeLimit {
+    limit_us: Option<u64>,
+    since: u64,
+    is_loading: bool,
+}
+
+/// How long a resident process may load for a task with this time limit.
+pub fn load_limit_us(time_limit_us: u64) -> u64 {
+    time_limit_us.max(RESIDENT_LOAD_LIMIT_MIN_US)
+}
+
+impl TimeLimit {
+    pub(crate) fn start(limit_us: Option<u64>, is_loading: bool, now: u64) -> Self {
+        TimeLimit { limit_us, since: now, is_loading }
+    }
+
+    /// The clock of the next task in the same process, which loads again if that has failed.
+    pub(crate) fn next(self, limit_us: Option<u64>, now: u64) -> Self {
+        TimeLimit::start(limit_us, self.is_loading, now)
+    }
+
+    /// Starts the task's own time. Only the first call counts, so a process cannot gain more.
+    pub(crate) fn end_loading(&mut self, now: u64) {
+        if std::mem::take(&mut self.is_loading) {
+            self.since = now;
+        }
+    }
+
+    pub(crate) fn expires_at(&self) -> Option<u64> {
+        let limit_us = self.limit_us?;
+        let limit_us = if self.is_loading { load_limit_us(limit_us) } else { limit_us };
+        Some(self.since.saturating_add(limit_us))
+    }
+
+    /// Why the task must be stopped now. A limit expires once.
+    pub(crate) fn take_expired(&mut self, now: u64) -> Option<ExitCause> {
+        self.expires_at().filter(|at| *at <= now)?;
+        self.limit_us = None;
+        Some(if self.is_loading { ExitCause::LoadTimeLimit } else { ExitCause::TimeLimit })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOAD: u64 = RESIDENT_LOAD_LIMIT_MIN_US;
+
+    #[test]
+    fn the_time_of_a_task_starts_once_when_its_process_has_loaded() {
+        let mut limit = TimeLimit::start(Some(3), true, 10);
+        assert_eq!(limit.take_expired(14), None);
+        limit.end_loading(14);
+        limit.end_loading(16);
+        assert_eq!(limit.take_expired(16), None);
+        assert_eq!(limit.take_expired(17), Some(ExitCause::TimeLimit));
+        assert_eq!(limit.expires_at(), None);
+    }
+
+    #[test]
+    fn loading_has_its_own_limit() {
+        let expires_at = |limit_us| TimeLimit::start(limit_us, true, 10).expires_at();
+        assert_eq!(expires_at(Some(3)), Some(10 + LOAD));
+        assert_eq!(expires_at(Some(2 * LOAD)), Some(10 + 2 * LOAD));
+        assert_eq!(expires_at(Some(u64::MAX)), Some(u64::MAX));
+        assert_eq!(expires_at(None), None);
+
+        let mut limit = TimeLimit::start(Some(3), true, 0);
+        assert_eq!(limit.take_expired(LOAD), Some(ExitCause::LoadTimeLimit));
+        limit.end_loading(LOAD + 1);
+        assert_eq!(limit.expires_at(), None);
+    }
+
+    #[test]
+    fn a_later_task_gets_time_to_load_only_if_loading_has_failed() {
+        let mut first = TimeLimit::start(None, true, 0);
+        assert_eq!(first.next(Some(3), 20).expires_at(), Some(20 + LOAD));
+
+        first.end_loading(10);
+        let mut second = first.next(Some(3), 20);
+        second.end_loading(22);
+        assert_eq!(second.expires_at(), Some(23));
+    }
+}
