@@ -1,6 +1,8 @@
 //! Shows a run on the terminal until it ends, and reports its result.
 
+use std::collections::BTreeMap;
 use std::io::{BufWriter, IsTerminal, Stdout, Write};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, at, never, select};
@@ -65,19 +67,24 @@ impl Verbosity {
     }
 }
 
+/// The number of each step's last attempt, by its path.
+pub type LastAttempts = BTreeMap<Arc<str>, u32>;
+
 /// What is shown of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FollowOptions {
+pub struct FollowOptions<'a> {
     pub verbosity: Verbosity,
     /// Whether the output of steps is printed.
     pub has_output: bool,
+    /// The attempts before a retry, whose output is not printed again.
+    pub earlier: Option<&'a LastAttempts>,
     /// The result on stdout: a line, or the run log.
     pub format: OutputFormat,
     /// Whether the result is printed at all.
     pub has_result: bool,
 }
 
-impl FollowOptions {
+impl FollowOptions<'_> {
     pub fn from_flags(flags: VerbosityArguments, format: OutputFormat) -> Self {
         FollowOptions { format, ..FollowOptions::new(Verbosity::from_flags(flags)) }
     }
@@ -86,6 +93,7 @@ impl FollowOptions {
         FollowOptions {
             verbosity,
             has_output: false,
+            earlier: None,
             format: OutputFormat::Table,
             has_result: true,
         }
@@ -106,7 +114,7 @@ impl FollowOptions {
 ///
 /// If this process executes the run, Ctrl-C cancels it and a second one kills its steps. Otherwise
 /// Ctrl-C only stops following.
-pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions) -> CommandResult {
+pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions<'_>) -> CommandResult {
     let StartedRun { run, foreground, .. } = started;
     let Some(foreground) = foreground else { return wait(session, &run, options, None) };
     session.set_quiet(options.verbosity == Verbosity::Quiet);
@@ -138,7 +146,7 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
 pub fn wait(
     session: &Session,
     run: &RunId,
-    options: FollowOptions,
+    options: FollowOptions<'_>,
     deadline: Option<Instant>,
 ) -> CommandResult {
     session.set_quiet(options.verbosity == Verbosity::Quiet);
@@ -189,7 +197,7 @@ pub fn detach_hint(run: &RunId) -> String {
 
 fn show(
     display: &mut ProgressDisplay<'_>,
-    FollowOptions { verbosity, has_output, .. }: FollowOptions,
+    FollowOptions { verbosity, has_output, earlier, .. }: FollowOptions<'_>,
     foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
@@ -203,7 +211,7 @@ fn show(
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
     // The display shows the progress bars of steps above its own lines.
     let mode = if is_drawn { RedrawMode::Never } else { RedrawMode::of(session.out) };
-    let mut output = StepOutput::open(service, run, has_output, mode)?;
+    let mut output = StepOutput::open(service, run, has_output, earlier, mode)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
     loop {
@@ -299,7 +307,7 @@ fn stop(
 pub fn report(
     session: &Session,
     completion: CompletedRun,
-    options: FollowOptions,
+    options: FollowOptions<'_>,
 ) -> CommandResult {
     report_end(session, completion, options, false)
 }
@@ -309,7 +317,7 @@ pub fn report(
 fn report_end(
     session: &Session,
     completion: CompletedRun,
-    options: FollowOptions,
+    options: FollowOptions<'_>,
     has_listed_failures: bool,
 ) -> CommandResult {
     let CompletedRun { summary, has_output, ran_in_place, may_use_cache, warnings } = completion;
@@ -411,6 +419,7 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
 struct StepOutput {
     fragments: Receiver<Result<LogFragment, Error>>,
     is_open: bool,
+    earlier: LastAttempts,
     /// Collects the text that is final, so that the display is removed only if there is any.
     printer: OutputPrinter<Vec<u8>>,
     out: LiveWriter<BufWriter<Stdout>>,
@@ -421,6 +430,7 @@ impl StepOutput {
         runs: &dyn RunService,
         run: &RunId,
         is_enabled: bool,
+        earlier: Option<&LastAttempts>,
         mode: RedrawMode,
     ) -> Result<StepOutput, Error> {
         let query = LogQuery { follow: true, ..LogQuery::default() };
@@ -429,7 +439,12 @@ impl StepOutput {
         let style = OutputStyle { is_terminal, ..OutputStyle::default() };
         let (printer, out) =
             (OutputPrinter::new(Vec::new(), style), LiveWriter::new(stdout(), mode));
-        Ok(StepOutput { fragments, is_open: is_enabled, printer, out })
+        let earlier = earlier.cloned().unwrap_or_default();
+        Ok(StepOutput { fragments, is_open: is_enabled, earlier, printer, out })
+    }
+
+    fn is_earlier(&self, fragment: &LogFragment) -> bool {
+        self.earlier.get(&fragment.path).is_some_and(|last| fragment.attempt <= *last)
     }
 
     /// Prints one fragment; None if there are no more. If stdout is closed, the run continues.
@@ -451,6 +466,7 @@ impl StepOutput {
         display: &mut ProgressDisplay<'_>,
     ) -> std::io::Result<()> {
         match fragment {
+            Some(Ok(fragment)) if self.is_earlier(&fragment) => {}
             Some(Ok(fragment)) => self.printer.print(&fragment, &mut |_| {})?,
             // Unreadable output is reported by `logs`, with all details.
             Some(Err(_)) => {}

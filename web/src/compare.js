@@ -3,7 +3,9 @@
 import { useEffect, useState } from "preact/hooks";
 import { call, readRun } from "ui/api";
 import { ScrollBox, Status, html } from "ui/components";
-import { describeValue, formatDateTime, formatDuration, parseTime, routeUrl } from "ui/format";
+import {
+  describeValue, formatDateTime, formatDuration, parseTime, routeUrl, withoutHidden,
+} from "ui/format";
 
 const MAX_CHOICES = 50;
 // A step counts as slower only above this ratio.
@@ -22,7 +24,7 @@ async function loadRun(runId, signal) {
     outputs.map(describeValue).filter(({ kind }) => kind).map(({ name, text }) => [name, text]));
   const outputs = new Map(nodes.map((node) => [node.path, results(node)]));
   const timeline = await call("DiagramService/GetTimeline", { runId, pageSize: 1000 }, signal);
-  const { initialParameters = [] } = record;
+  const initialParameters = withoutHidden(record.initialParameters);
   const parameters = new Map(initialParameters.map(({ name, json }) => [name, json]));
   const rows = new Map((timeline.rows ?? []).map((row) => [row.path, row]));
   return { run: timeline.summary, parameters, rows, outputs };

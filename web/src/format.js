@@ -124,6 +124,12 @@ export function describeValue({ kind: outputKind, name = "", json = "null" }) {
   return { kind, name, text };
 }
 
+// Without the parameters that a pipeline keeps for itself, whose names start with `_`.
+export function withoutHidden(values = []) {
+  return values.filter(({ kind, name = "" }) =>
+    OUTPUT_KINDS[kind] === "file" || !name.startsWith("_"));
+}
+
 // Such as `3 done, 1 failed`.
 export function formatCounts(counts = {}) {
   const labels = [

@@ -6,7 +6,7 @@ import { Artifacts } from "ui/artifacts";
 import { ErrorAlert, IfAuthorized, RunState, ScrollBox, Values, html } from "ui/components";
 import {
   ancestorsOf, displayRow, formatCounts, formatDateTime, formatDuration, formatExit,
-  isLive, isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
+  isLive, isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle, withoutHidden,
 } from "ui/format";
 import { Graph } from "ui/embedded_diagram";
 import { Logs } from "ui/logs";
@@ -176,7 +176,8 @@ function ApprovalButtons({ runId, path }) {
 function RunDetails({ runId, run }) {
   const load = (signal) => readRun(runId, signal);
   const { value } = useQuery(load, [runId, run.generation, run.status]);
-  const [initial, final] = [value?.record?.initialParameters, value?.record?.finalParameters];
+  const initial = withoutHidden(value?.record?.initialParameters);
+  const final = withoutHidden(value?.record?.finalParameters);
   const hasChanged = !isRunning(run) && JSON.stringify(initial) !== JSON.stringify(final);
   return html`
     <h2>Summary</h2>
@@ -195,7 +196,7 @@ function StepDetails({ runId, path, run, setError, refresh }) {
   const { value } = useQuery(load, deps);
   const row = displayRow(run, value?.rows?.find((candidate) => candidate.path === path));
   const attempts = row?.attempts ?? [];
-  const parameters = attempts.at(-1)?.parameters;
+  const parameters = withoutHidden(attempts.at(-1)?.parameters);
   const canRetry = !isRunning(run) || statusStyle(row?.status).label === "failed";
   return html`
     <h2>${path}</h2>

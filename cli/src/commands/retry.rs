@@ -8,15 +8,15 @@ use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
-use dagmar_common::record::RunRecord;
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_submission::RetryOptions;
 
 use crate::completion::runs;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::follow::{self, FollowOptions};
+use crate::follow::{self, FollowOptions, LastAttempts};
 use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
 use crate::session::{Session, print_line};
 use crate::{render, source};
@@ -54,6 +54,9 @@ pub struct RetryArguments {
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
+    /// Stream the logs of steps
+    #[arg(long, conflicts_with = "quiet")]
+    pub logs: bool,
     #[command(flatten)]
     pub verbosity: VerbosityArguments,
 }
@@ -64,8 +67,8 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let run_log = session.service.run_log(&run)?;
     let graph = run_log.decode_graph()?;
     let RunLog { record, graph: encoded, entries } = run_log;
-    // The process of a local run ends only after its last stream.
-    drop(entries);
+    // The process of a local run ends only after its last stream, so this drops it in any case.
+    let earlier = arguments.logs.then_some(entries).map(last_attempts).transpose()?;
 
     let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
     let options = RetryOptions {
@@ -80,13 +83,36 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
     }
 
-    let follow_options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
+    let follow_options = FollowOptions {
+        has_output: arguments.logs,
+        earlier: earlier.as_ref(),
+        ..FollowOptions::from_flags(arguments.verbosity, arguments.output)
+    };
     let started = session.service.retry(request, follow_options.start_mode())?;
     let Some(plan) = &started.plan else { return report_live_retry(&record, &options.selection) };
     let reused = render::plan::reused_steps(plan.reused_count);
     session.notices().info(format!("{run}  retry {}: {reused}", plan.generation));
     follow::report_start(session, &started);
     follow::to_end(session, started, follow_options)
+}
+
+fn last_attempts(
+    entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
+) -> Result<LastAttempts, Error> {
+    let mut last = LastAttempts::new();
+    for entry in entries {
+        unfold(entry?, &mut |entry| {
+            if let RunLogEntry::Node(step) = entry {
+                // An attempt that did not finish may be repeated under the same number.
+                let finished = step.attempts.iter().rfind(|attempt| {
+                    matches!(attempt.status, AttemptStatus::Succeeded | AttemptStatus::Failed)
+                });
+                last.extend(finished.map(|attempt| (step.path.clone(), attempt.number)));
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    Ok(last)
 }
 
 /// Steps that run again within a live run are not waited for.

@@ -174,7 +174,13 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     follow::to_end(
         &session,
         started,
-        FollowOptions { verbosity, has_output, format: arguments.output, has_result: true },
+        FollowOptions {
+            verbosity,
+            has_output,
+            earlier: None,
+            format: arguments.output,
+            has_result: true,
+        },
     )
 }
 

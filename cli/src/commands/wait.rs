@@ -36,6 +36,7 @@ pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
     let follow_options = FollowOptions {
         verbosity,
         has_output: arguments.logs,
+        earlier: None,
         format: arguments.output,
         has_result: true,
     };

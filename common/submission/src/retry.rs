@@ -6,6 +6,7 @@ use bytes::Bytes;
 use dagmar_api::{RetryRequest, RetrySource, new_request_id};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::graph::decode_result;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_compiler::Diagnostics;
@@ -104,6 +105,13 @@ impl SubmissionBuilder<'_> {
                     let file = &context.pipeline_file;
                     self.notices.info(format!(
                         "{file} no longer exists; {run} continues with the submitted version"
+                    ));
+                } else if matches!(decode_result(&recorded.graph), Ok(Some(_))) {
+                    // A program built the pipeline, and may have changed it since.
+                    self.notices.info(format!(
+                        "{run} has no pipeline file, so it is retried with its recorded pipeline \
+                         and notebook cells; to use the current ones, retry a run from \
+                         `dg.runs(PIPELINE)` in Python"
                     ));
                 }
                 if context.code_snapshot.is_some() {

@@ -49,11 +49,16 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     match matches.as_slice() {
         [run] => Ok(run.run_id.clone()),
         [] => {
+            let error = Error::new(Code::NotFound, format!("run \"{}\" not found", sanitize(name)));
+            if matches!(name, "latest" | "failed") {
+                return Err(error.with_detail(format!("did you mean @{name}?")).with_help(
+                    "@latest for the newest run, or @failed for the newest failed run",
+                ));
+            }
             let similar = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
                 let distance = strsim::damerau_levenshtein(run, name);
                 (distance <= 1 + name.len() / 4).then_some((distance, run))
             });
-            let error = Error::new(Code::NotFound, format!("run \"{}\" not found", sanitize(name)));
             Err(match similar.min() {
                 Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
                 None => error,
@@ -97,6 +102,8 @@ mod tests {
         assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
         let (code, error) = choose("trian-1").unwrap_err();
         assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
+        assert_eq!(&*choose("latest").unwrap_err().1.details[0], "did you mean @latest?");
+        assert_eq!(&*choose("failed").unwrap_err().1.details[0], "did you mean @failed?");
         let empty = super::choose("@latest", &[]);
         assert_eq!(empty.map_err(|error| error.code), Err(Code::NotFound));
     }

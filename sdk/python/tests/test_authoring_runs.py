@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from functools import partial
 from typing import Any
 
 import pytest
 
 import dagmar as dg
-from harness import Project, wait_until
+from harness import TIMEOUT_SECONDS, Project, wait_until
 
 
 def test_references_arrive_inside_other_values(lib: Any) -> None:
@@ -321,3 +323,39 @@ def test_a_task_that_returns_a_pipeline_is_told_about_dynamic(lib: Any, project:
     with pytest.raises(dg.RunFailed):
         dg.pipeline(lambda: lib.misplaced()).run(run_id="r")  # noqa: PLW0108
     assert "@dg.dynamic" in project.logs("misplaced")
+
+
+def test_a_debugger_stops_in_an_item_of_a_map(project: Project) -> None:
+    project.write(
+        "flow.py",
+        """
+        import os
+
+        import dagmar as dg
+
+        @dg.task
+        def load() -> int:
+            return 100
+
+        @dg.task
+        def fit(rate: int, base: int) -> None:
+            if os.isatty(0):
+                breakpoint()
+            print("continued")
+
+        @dg.pipeline
+        def flow():
+            fit.map([10, 20], base=load())
+        """,
+    )
+    project.dagmar("run", "flow.py", "--run-id", "r")
+    on_terminal = "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) != 0)"
+    arguments = ["run", "flow.py", "--step", "fit[1].fit", "--from", "r", "--debug"]
+    output = subprocess.check_output(
+        [sys.executable, "-c", on_terminal, project.binary, *arguments],
+        input="p f'sum={base + rate}'\ncontinue\n",
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+    )
+    assert "sum=120" in output
+    assert "continued" in output

@@ -198,3 +198,16 @@ def test_options_for_other_processes_are_refused(sweep: Any) -> None:
         sweep.train.run(Cs=[1], inline=True, on="prod")
     with pytest.raises(dg.PipelineError, match=r"cannot execute steps inline; use `run\(\)`"):
         sweep.train.submit(Cs=[1], inline=True)
+
+
+def test_options_that_do_not_apply_are_validated() -> None:
+    @dg.task(memory="4 gigs")
+    def never() -> None:
+        pytest.fail("the pipeline is invalid")
+
+    @dg.pipeline
+    def flow() -> None:
+        never()
+
+    with pytest.raises(dg.PipelineError, match=r"(?s)4 gigs.*test_inline\.py:\d+"):
+        flow.run(inline=True)

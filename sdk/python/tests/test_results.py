@@ -210,6 +210,55 @@ def test_retry_uses_the_definitions_of_the_process(sweep: Any) -> None:
     assert (run.result, len(run["load"].attempts)) == (sweep.Trial(2, 12), 1)
 
 
+def test_a_listed_run_is_retried_with_the_definitions_of_the_process(
+    project: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    project.write("rows.txt", "abc")
+    divisor = [0]
+
+    @dg.task
+    def divide(rows: dg.File, limit: float, n: int, by: int) -> Any:
+        print("dividing by", by)
+        return len(rows.read_text()) * n / by, limit
+
+    @dg.pipeline
+    def flow(rows: dg.File, limit: float, n: int = 1) -> Any:
+        return divide(rows, limit, n, divisor[0])
+
+    with pytest.raises(dg.RunFailed):
+        flow.run("rows.txt", float("inf"), n=4)
+    assert "dividing by 0" in capsys.readouterr().out
+    divisor[0] = 2
+    assert dg.runs(flow)[:1][0].retry().result == (6, float("inf"))
+    output = capsys.readouterr().out
+    assert "dividing by 2" in output
+    assert "dividing by 0" not in output
+
+
+def test_a_retry_with_recorded_definitions_says_so(
+    sweep: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    dg.pipeline(lambda: [sweep.load()], name="flow").run(run_id="r")
+    dg.Run("r").retry("load")
+    assert "it is retried with its recorded pipeline" in capsys.readouterr().err
+
+
+def test_the_result_of_an_ended_run_is_read_silently(
+    sweep: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sweep.train.run(Cs=[1], run_id="r")
+    capsys.readouterr()
+    assert dg.runs(sweep.train)[0].result == dg.Run("r").result == sweep.Trial(1, 6)
+    assert capsys.readouterr() == ("", "")
+
+
+def test_the_cli_shows_a_tuple(project: Project) -> None:
+    same = dg.task(lambda x: x, name="same")
+    flow = dg.pipeline(lambda n: (same([1, 2, 3]), (n, "a")), name="flow")
+    assert flow.run(0.9, run_id="r").result == ([1, 2, 3], (0.9, "a"))
+    assert '[[1, 2, 3], [0.9, "a"]]' in project.dagmar("show", "r").stdout
+
+
 def test_a_pipeline_is_exported(project: Project, sweep: Any) -> None:
     store = project / ".store"
     store.mkdir()

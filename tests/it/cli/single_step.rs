@@ -42,6 +42,8 @@ fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
     assert_eq!(run_step(&["each[1].say", "--from", "r"]), "tue 3\n");
     assert_eq!(run_step(&["each[1].say", "--from", "r", "-p", "day=sun"]), "sun 3\n");
     assert_eq!(run_step(&["each[0].say", "-p", "many=0"]), "mon 0\n");
+    assert_eq!(run_step(&["each[1]", "--from", "r"]), "tue 3\n");
+    assert_eq!(run_step(&["each[0]", "-p", "many=0"]), "mon 0\n");
     assert_eq!(run_step(&["make", "-p", "city=Rome"]), "");
     assert_eq!(project.read("city.txt"), "Rome\n");
     project.write("other.yaml", "steps: {a: {type: stub}, b: {type: stub}}\n");
@@ -106,6 +108,8 @@ fn a_step_that_cannot_run_alone_is_named() {
     check(&["each"], 2, "--step 'each[0].say'");
     check(&["read", "--from", "r"], 7, "run \"r\" not found");
     check(&["read", "--debug"], 2, "--debug requires a terminal");
+    project.write("two.yaml", &PIPELINE.replace("{steps: {say:", "{steps: {a: {type: stub}, say:"));
+    check(&["each[1]", "two.yaml"], 2, "--step 'each[1].a'");
     assert_eq!(project.live_runs(), [""; 0]);
 }
 

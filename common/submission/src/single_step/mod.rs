@@ -156,6 +156,8 @@ impl StepInputs {
     /// Reads the inputs of one attempt of a step, by default of its last.
     pub fn recorded(run_log: RunLog, path: &str, attempt: Option<u32>) -> Result<Self, Error> {
         let graph = run_log.decode_graph()?;
+        let completed = only_task_of_frame(&graph, path);
+        let path = completed.as_deref().unwrap_or(path);
         let RunLog { record, entries, .. } = run_log;
         let (mut found, mut failures) = (None, Failures::for_step(path, record.status));
         for entry in entries {
@@ -218,7 +220,7 @@ pub struct SingleStep {
 }
 
 impl SingleStep {
-    /// Extracts the task at a path such as `each[3].ask`, or without one the only step.
+    /// Extracts the task at a path such as `each[3].ask` or `each[3]`, or without one the only step.
     pub fn extract(
         pipeline: &Graph,
         step: Option<&str>,
@@ -360,8 +362,39 @@ struct TaskLocation<'g> {
     frames: Vec<(&'g Composite, u32)>,
 }
 
+/// The steps of the frame at `path`, such as an item of a map.
+fn frame_body(graph: &Graph, path: &str) -> Option<SectionNo> {
+    let (owner, key) = path.rsplit_once('.')?;
+    let owner = graph.resolve_path(owner)?.pop()?;
+    let NodeKind::Composite(composite) = graph.section(owner.section).kind(owner.node) else {
+        return None;
+    };
+    graph.composite(composite).frames_with_key(key).first().map(|(_, body)| *body)
+}
+
+/// The path of the task that is the only step of the frame at `path`.
+fn only_task_of_frame(graph: &Graph, path: &str) -> Option<String> {
+    let body = graph.section(frame_body(graph, path)?);
+    let mut nodes = body.nodes();
+    let (node, None) = (nodes.next()?, nodes.next()) else { return None };
+    matches!(body.kind(node), NodeKind::Task(_)).then(|| format!("{path}.{}", body.name(node)))
+}
+
+/// The error for a `step` that is the frame at `frame_path`, or its composite.
+fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> Error {
+    let body = graph.section(body);
+    let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
+    let inner = format_step_path(&format!("{frame_path}.{inner}"));
+    let message = format!("{} contains other steps and cannot run on its own", sanitize(step));
+    Error::new(Code::Usage, message).with_help(format!("--step '{inner}'    runs one of them"))
+}
+
 fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
     let path = parse_step_path(step)?;
+    let path = only_task_of_frame(graph, &path).unwrap_or(path);
+    if let Some(body) = frame_body(graph, &path) {
+        return Err(not_a_task(graph, step, &path, body));
+    }
     let (mut section, mut parts) = (SectionNo(0), path.split('.'));
     let mut frames = Vec::new();
     while let Some(name) = parts.next() {
@@ -382,16 +415,9 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
             }
             (NodeKind::Composite(composite), None) => {
                 let composite = graph.composite(composite);
-                let Some(number) = composite.sections().first().copied() else { break };
-                let body = graph.section(number);
-                let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
-                let inner =
-                    format_step_path(&format!("{path}.{}.{inner}", composite.frame_key(0, number)));
-                return Err(Error::new(
-                    Code::Usage,
-                    format!("{} contains other steps and cannot run on its own", sanitize(step)),
-                )
-                .with_help(format!("--step '{inner}'    runs one of them")));
+                let Some(body) = composite.sections().first().copied() else { break };
+                let frame_path = format!("{path}.{}", composite.frame_key(0, body));
+                return Err(not_a_task(graph, step, &frame_path, body));
             }
             _ => break,
         }

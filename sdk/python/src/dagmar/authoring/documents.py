@@ -11,7 +11,14 @@ from typing import Any
 
 from dagmar.authoring import hints, locations, tracebacks
 from dagmar.authoring.definition import Definition
-from dagmar.authoring.graph import Builder, Inputs, Step, constant_options, objects_directory
+from dagmar.authoring.graph import (
+    Builder,
+    Inputs,
+    Step,
+    constant_options,
+    has_references,
+    objects_directory,
+)
 from dagmar.authoring.options import merge, summary
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import Completion, Reference, Variable
@@ -58,11 +65,19 @@ def define(
         **builder.document(),
         "result": result,
     }
-    file = getattr(sys.modules.get(pipeline.__module__), "__file__", None) or ""
-    is_importable = file and locations.find_by_name(pipeline) is pipeline
-    name = pipeline.__qualname__ if is_importable else ""
+    file, name = _file_of(pipeline), importable_name(pipeline)
     functions = {} if builder.functions is None else builder.functions
     return Definition(document, parameters, file and locations.relative(file), name, functions)
+
+
+def importable_name(pipeline: PipelineFunction[..., Any]) -> str:
+    """The name by which the CLI can load a pipeline from its file, if any."""
+    is_importable = _file_of(pipeline) and locations.find_by_name(pipeline) is pipeline
+    return pipeline.__qualname__ if is_importable else ""
+
+
+def _file_of(pipeline: PipelineFunction[..., Any]) -> str:
+    return getattr(sys.modules.get(pipeline.__module__), "__file__", None) or ""
 
 
 def _parameters(
@@ -154,6 +169,12 @@ def _task_defaults(pipeline: PipelineFunction[..., Any]) -> dict[str, Any]:
 
 class _ResultEncoder(Inputs):
     """Refers to the final parameters of the run by their own names."""
+
+    def encode(self, value: object, name: str) -> Any:
+        # The CLI cannot show references that are inside of a pickle.
+        if type(value) is tuple and has_references(self._builder, value):
+            return values.expression("tuple", *self.encode_items(value, name))
+        return super().encode(value, name)
 
     def alias(self, variable: str) -> str:
         return variable

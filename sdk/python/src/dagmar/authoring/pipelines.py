@@ -73,7 +73,9 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
     def run(self, /, *args: Any, **kwargs: Any) -> Run:
         """Runs the pipeline and shows its progress. Raises `RunFailed` unless it succeeds.
 
-        It takes the arguments of the function, and options such as `on` and `inline`.
+        It takes the arguments of the function, and options such as `on` and `inline`. An inline
+        run validates `timeout` and `time_limit` but does not enforce them, so that you can stay in
+        a debugger.
         """
         run: Run = _launch().run(self, args, kwargs)
         return run

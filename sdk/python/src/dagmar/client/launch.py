@@ -17,6 +17,7 @@ from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
     from dagmar.authoring.pipelines import PipelineFunction
+    from dagmar.client.binary import Response
     from dagmar.client.runs import Run
     from dagmar.client.submission import Program, RunOptions
 
@@ -52,6 +53,26 @@ def stream(
 
     call = _Call(pipeline, "stream", args, kwargs, own_options=("with_source",))
     return submission.stream(call.program(), call.options, call.flags["with_source"])
+
+
+def retry(pipeline: _Pipeline, run: Run, args: Sequence[str], logs: bool) -> Response:
+    """Retries a run of the pipeline that `runs` has found. The engine has its arguments."""
+    from dagmar.authoring.documents import importable_name
+    from dagmar.client import stored, submission
+    from dagmar.runtime.values import REFERENCE_KEY
+
+    pipeline = _latest(pipeline)
+    if importable_name(pipeline):
+        # The CLI loads it from its file, which is newer than this process.
+        return run._target.follow(args, logs=logs)
+    document = pipeline.define({}).document
+    declarations = document.get("parameters", {})
+    for name, value in stored.visible(run.log["parameters_at_start"]).items():
+        is_data = isinstance(value, dict) and value.get(REFERENCE_KEY) in ("file", "dir")
+        # The engine's type depends on the argument, which may have been None or a pickle.
+        if name in declarations and not is_data:
+            declarations[name]["type"] = "any"
+    return submission.retry_with(document, run._target, args, logs)
 
 
 def to_yaml(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -128,11 +149,7 @@ class _Call:
         return self._program_of(self._pipeline)
 
     def redefined(self) -> Program:
-        """The program as it is now: a notebook may have run the pipeline's cell again."""
-        pipeline = self._pipeline
-        latest = locations.find_by_name(pipeline)
-        is_redefined = isinstance(latest, type(pipeline)) and latest.function != pipeline.function
-        return self._program_of(latest if is_redefined else pipeline)
+        return self._program_of(_latest(self._pipeline))
 
     def _program_of(self, pipeline: _Pipeline) -> Program:
         from dagmar.client.submission import Program
@@ -157,6 +174,14 @@ class _Call:
             names = ", ".join(f"`{name}`" for name in missing)
             problem = f"needs a value for {names}; pass it as `{missing[0]}=…`"
             raise _error(self._pipeline, self._method, problem)
+
+
+def _latest(pipeline: _Pipeline) -> _Pipeline:
+    """The pipeline as it is now: a notebook may have run its cell again."""
+    latest = locations.find_by_name(pipeline)
+    if isinstance(latest, type(pipeline)) and latest.function != pipeline.function:
+        return latest
+    return pipeline
 
 
 def _bind(

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
-from dagmar.client import displays, steps, tables
+from dagmar.client import displays, launch, steps, tables
 from dagmar.client.binary import Response, Target
 from dagmar.client.run_log import parse_time
 from dagmar.client.steps import RunStep, Snapshot
@@ -23,8 +24,9 @@ _END_PHRASES = {"succeeded": "succeeded", "failed": "failed", "cancelled": "was 
 #: How many run logs are requested at once.
 _CONCURRENT_QUERIES = 8
 
-#: Executes the arguments of `dagmar retry` with the definitions of this process.
-Retry = Callable[[Sequence[str]], Response]
+#: Executes the arguments of `dagmar retry` for a run with the definitions of this process. The last
+#: argument is whether to show the output of steps.
+Retry = Callable[["Run", Sequence[str], bool], Response]
 
 
 class RunFailed(Error):
@@ -97,6 +99,8 @@ class Run:
         Files and directories are temporary copies, which last until the program ends.
         """
         if "result" not in self._final:
+            # `wait` prints nothing for a run that is known to have ended.
+            self._snapshot()
             self.wait()
             self._final["result"] = self._store.load(self._stored_result())
         return self._final["result"]
@@ -170,17 +174,24 @@ class Run:
         flags = [] if timeout is None else [f"--timeout={round(timeout * 1000)}ms"]
         return self._finish(self._target.follow(["wait", self.id, *flags], logs=logs))
 
-    def retry(self, *steps: str, keep_successful: bool = False) -> Run:
+    def retry(self, *steps: str, keep_successful: bool = False, logs: bool = True) -> Run:
         """Retries the failed and the changed steps, or the named ones, and everything downstream.
 
-        It uses the current code: that of the files, or in a notebook that of the cells. With
+        It uses the current code: that of the files, or in a notebook that of the cells. A run of a
+        notebook that was found by a name or an ID uses its recorded cells, and says so. With
         `keep_successful`, changed inputs do not make a successful step run again.
         """
         args = ["retry", self.id, *(f"--step={step}" for step in steps)]
         if keep_successful:
             args.append("--keep-successful")
-        self._final.clear()
-        return self._finish((self._retry or self._target.follow)(args))
+        try:
+            if self._retry is None:
+                response = self._target.follow(args, logs=logs)
+            else:
+                response = self._retry(self, args, logs)
+        finally:
+            self._final.clear()
+        return self._finish(response)
 
     def cancel(self) -> None:
         """Cancels the run."""
@@ -274,9 +285,11 @@ class ExportedWorkflow(Run):
 class RunList(Sequence[Run]):
     """The runs that `runs` has found, newest first."""
 
-    def __init__(self, target: Target, summaries: Sequence[Mapping[str, Any]]) -> None:
-        self._target, self._summaries = target, summaries
-        self._runs = [Run._at(target, summary["run_id"]) for summary in summaries]
+    def __init__(
+        self, target: Target, summaries: Sequence[Mapping[str, Any]], retry: Retry | None = None
+    ) -> None:
+        self._target, self._summaries, self._retry = target, summaries, retry
+        self._runs = [Run._at(target, summary["run_id"], retry) for summary in summaries]
         for index, summary in enumerate(summaries):
             if summary["state"] in _END_PHRASES:
                 self._runs[index]._final["summary"] = summary
@@ -312,7 +325,7 @@ class RunList(Sequence[Run]):
 
     def __getitem__(self, index: int | slice) -> Run | RunList:
         if isinstance(index, slice):
-            return RunList(self._target, self._summaries[index])
+            return RunList(self._target, self._summaries[index], self._retry)
         return self._runs[index]
 
     def __len__(self) -> int:
@@ -339,12 +352,15 @@ def runs(
     `pipeline` is a pipeline or its name. `status` is one or several of `running`, `succeeded`,
     `failed`, `cancelled` and `interrupted`.
     """
-    name = pipeline if pipeline is None or isinstance(pipeline, str) else pipeline.name
+    if pipeline is None or isinstance(pipeline, str):
+        name, retry = pipeline, None
+    else:
+        name, retry = pipeline.name, partial(launch.retry, pipeline)
     statuses = [status] if isinstance(status, str) else status
     filters = [("pipeline", name), ("tag", tag), *(("state", it) for it in statuses)]
     flags = [f"--{flag}={value}" for flag, value in filters if value]
     target = Target(on, local)
-    return RunList(target, target.query_json("ls", "--all", *flags)[:limit])
+    return RunList(target, target.query_json("ls", "--all", *flags)[:limit], retry)
 
 
 class _Artifacts(Mapping[str, Path]):

@@ -109,6 +109,12 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
     return events.stream(command, stdin, finish, with_source)
 
 
+def retry_with(
+    document: Mapping[str, Any], target: Target, args: Sequence[str], logs: bool
+) -> Response:
+    return target.follow([*args, "-"], _serialize(document), logs=logs)
+
+
 def to_yaml(document: Mapping[str, Any]) -> str:
     from dagmar.authoring import yaml
 
@@ -129,7 +135,7 @@ def _run_of(target: Target, response: Response, program: Program, redefine: Rede
     if "written" in response.body:
         return ExportedWorkflow(response.body["written"])
 
-    def retry(args: Sequence[str]) -> Response:
+    def retry(_: Run, args: Sequence[str], logs: bool) -> Response:
         assert redefine is not None
         current = redefine()
         if current.functions is not None:
@@ -137,7 +143,7 @@ def _run_of(target: Target, response: Response, program: Program, redefine: Rede
             for command, function in (program.functions or {}).items():
                 current.functions.setdefault(command, function)
             return _execute_inline(target, [*args, "-"], current)
-        return target.follow([*args, "-"], _serialize(current.document))
+        return retry_with(current.document, target, args, logs)
 
     # The CLI loads an importable pipeline from its file, which is newer than this process.
     is_in_process = redefine is not None and (program.functions is not None or not program.name)
@@ -150,6 +156,8 @@ def _execute_inline(
     from dagmar.client import inline
 
     assert program.functions is not None
+    # The engine does not see the options that `adapt` removes.
+    compile(program.document, None)
     stdin = first_line + _serialize(inline.adapt(program.document))
     return inline.execute(target, args, stdin, program.functions)
 

@@ -183,7 +183,8 @@ class Pipeline(locations.Located):
             if parameters_file or options.get("parameters"):
                 warnings.warn(f"{retried} is retried with its original parameters", stacklevel=2)
             # runnable skips every successful step, whatever has changed in the code.
-            return runs.Run(retried, on=options.get("on", "")).retry(keep_successful=True)
+            run = runs.Run(retried, on=options.get("on", ""))
+            return run.retry(keep_successful=True, logs=options.get("logs", False))
         return self.run(**_run_options(configuration_file, run_id, tag, parameters_file, options))
 
     def execute_streaming(
