@@ -16,6 +16,8 @@ import pytest
 
 import dagmar as dg
 from dagmar.authoring import hints
+from dagmar.authoring.options import TaskOptions
+from dagmar.runtime import values
 from harness import FIXTURES, SDK, Project
 
 
@@ -85,7 +87,7 @@ def test_options_override_the_defaults_of_pipelines(lib: Any) -> None:
     @dg.pipeline(env={"B": "inner"}, memory="1GB")
     def inner() -> None:
         lib.Scale.options(gpus=1)(2)(3)
-        lib.Scale(2).options(mutex="gpu", idempotent=False, retry=9)(3)
+        lib.Scale(2).options(mutex="gpu", reuse=False, idempotent=False, retry=9)(3)
 
     def outer() -> None:
         inner()
@@ -95,7 +97,7 @@ def test_options_override_the_defaults_of_pipelines(lib: Any) -> None:
     assert first["env"] == {"A": "a", "B": "inner"}
     assert first["with"] == {"value": 3, "_init_factor": 2}
     assert (first["cache"], first["retry"], first["reuse"]) == (True, 5, True)
-    assert (second.get("cache"), second["retry"], second.get("reuse")) == (None, 9, None)
+    assert (second.get("cache"), second["retry"], second.get("reuse")) == (None, 9, False)
 
 
 def test_a_helper_step_has_the_environment_of_its_map(lib: Any) -> None:
@@ -171,6 +173,14 @@ def starred(lib: Any) -> None:
     _first, *_rest = lib.same(1)
 
 
+def too_many_names(lib: Any) -> None:
+    _a, _b, _c = lib.divide(1, 2)
+
+
+def shortened(lib: Any, items: Any) -> Any:
+    return lib.same.map(items, allow_failures=True)
+
+
 MISTAKES: list[tuple[Callable[[Any], Any], str]] = [
     (lambda lib: 1 if lib.add(1) else 2, "with dg.when(condition):"),
     (lambda lib: max(lib.add(1), 2), "dg.cond("),
@@ -215,6 +225,14 @@ MISTAKES: list[tuple[Callable[[Any], Any], str]] = [
     (lambda lib: lib.add.options(after=lib.note)(1), "`after` takes the result of a call"),
     (lambda lib: dg.catch(lib.add(1)), "takes a function"),
     (escape, "`add` is used outside of the pipeline, map, branch or block"),
+    (too_many_names, "cannot unpack `divide` into 3 names: it is tuple[int, int]"),
+    (lambda lib: lib.variadic(it := lib.count(2), shortened(lib, it)), "fill=None"),
+    (lambda lib: lib.variadic(range(2), key=shortened(lib, range(2))), "`variadic` gets the"),
+    (lambda lib: dg.zip(a=[1], b=lib.add.map(shortened(lib, [1]))), "`dg.zip` gets the results"),
+    (lambda lib: dg.shell("", a=[1], b=shortened(lib, lib.add.map([1]))), "`dg.shell` gets the"),
+    (lambda lib: lib.add.map([1], fill=0), "needs `allow_failures`"),
+    (lambda lib: lib.Scale(1).options(exclusive=True)(1), "add `reuse=False`"),
+    (lambda lib: lib.add.options(retry=1), "`retry` counts attempts"),
     (starred, "name every element"),
 ]
 
@@ -227,6 +245,87 @@ def test_a_mistake_fails_at_its_line(lib: Any, mistake: Callable[[Any], Any], me
     last = traceback.extract_tb(caught.value.__traceback__)[-1]
     assert str(caught.value).startswith(f"{__file__}:{last.lineno}: ")
     assert last.filename == __file__
+
+
+def test_is_none_on_a_reference_fails_at_its_line(lib: Any) -> None:
+    def parameter(limit: int | None = None) -> None:
+        if limit is None:
+            limit = 1
+
+    def result() -> None:
+        found = lib.same.options(cpus=1)(1)
+        lib.add(1 if found.size is not None else 2)
+
+    def state() -> None:
+        lib.add(1)
+        dg.loop(lambda it: lib.add(1 if it is None else it), None, max_iterations=2)
+
+    cases: list[Any] = [(parameter, 1, "limit =="), (result, 2, "found.size !="), (state, 2, "it ==")]
+    for body, offset, test in cases:
+        with pytest.raises(dg.PipelineError) as caught:
+            steps_of(body)
+        assert str(caught.value).startswith(f"{__file__}:{body.__code__.co_firstlineno + offset}: ")
+        assert f"dg.cond({test} None, " in str(caught.value)
+
+
+def test_is_none_works_where_its_answer_is_right(lib: Any) -> None:
+    @dg.pipeline
+    def inner(value: int | None = None) -> Any:
+        return lib.add(0 if value is None else value)
+
+    def outer(limit: int | None = None) -> None:
+        assert limit is not None
+        inner(inner())
+        last = None
+        for _ in range(2):
+            last = lib.same(1 if last is None else last)
+        lib.same([limit is None for limit in (1, None)])
+        limit = None
+        lib.same(limit is None)
+
+    steps = steps_of(outer)
+    assert [steps[name]["with"]["a"] for name in ("add", "add_2")] == [0, "$add"]
+
+
+SCRIPT = """import sys, dagmar as dg
+{top}
+def rate(): return RATE
+@dg.task
+def fit(): return rate()
+if __name__ == "__main__":
+    {main}
+    dg.pipeline(lambda: fit()).define({{}})
+"""
+
+
+@pytest.mark.parametrize(
+    ("top", "main", "arguments", "message"),
+    [
+        ("RATE = len(sys.argv)", "pass", ["1"], "script.py:2 reads the command line"),
+        ("from config import RATE", "pass", ["1"], "config.py:2 reads the command line"),
+        ("RATE = 1", "RATE = 2", [], "`fit` reads the global `RATE`, which script.py:7 assigns"),
+        ("RATE = len(sys.argv)", "pass", [], ""),
+        ("RATE = sys.argv[0]", "import config; other = [RATE for RATE in sys.argv]", ["1"], ""),
+    ],
+)
+def test_a_setting_that_steps_would_not_get_is_refused(
+    project: Project, top: str, main: str, arguments: list[str], message: str
+) -> None:
+    project.write("config.py", "from sys import argv\ndef read(): return len(argv)\nRATE = read()")
+    project.write("script.py", SCRIPT.format(top=top, main=main))
+    result = project.python("script.py", *arguments, check=not message)
+    assert message in result.stderr
+
+
+def test_fill_refuses_a_list_of_failures_that_may_be_incomplete() -> None:
+    with pytest.raises(ValueError, match="cannot keep the positions"):
+        values.OPERATIONS["fill"]([1], [{"index": 0, "item": "x" * (1 << 20)}], None)
+
+
+def test_help_describes_the_api() -> None:
+    assert [it for it in TaskOptions.__annotations__ if f"`{it}`" not in str(dg.task.__doc__)] == []
+    assert "shell script" in str(dg.shell.__doc__)
+    assert "Runs a notebook" in str(dg.notebook.__doc__)
 
 
 def test_an_unknown_option_fails_at_the_decorator() -> None:

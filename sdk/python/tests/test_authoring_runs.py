@@ -155,6 +155,28 @@ def test_a_map_reports_its_failed_items(lib: Any) -> None:
     assert flow.run(b=[0]).result == flow([0]) == expected
 
 
+@pytest.mark.parametrize("inline", [False, True])
+def test_fill_keeps_the_positions_of_results(lib: Any, inline: bool) -> None:
+    @dg.pipeline
+    def flow(b: list[int]) -> Any:
+        results = lib.divide.map(b, a=6, allow_failures=True, fill=None)
+        return results, lib.variadic(b, results)[1], dg.failures(results)[1]["index"]
+
+    filled = [None, (3, 0), None]
+    assert flow.run(b=[0, 2, 0], inline=inline).result == flow([0, 2, 0]) == (filled, (filled,), 2)
+
+
+def test_a_listing_of_a_directory_is_a_value(lib: Any, project: Project) -> None:
+    project.write("raw/a.txt", "a")
+
+    @dg.pipeline
+    def flow() -> Any:
+        files = dg.Dir("raw").glob("*")
+        return lib.read.map(lib.same(files)), lib.read(lib.same((files, 1))[0][0])
+
+    assert flow.run().result == flow() == (["a"], "a")
+
+
 def test_a_map_gives_each_item_its_own_file(lib: Any, project: Project) -> None:
     for name in ("a.txt", "b.csv", "sub/c.txt"):
         project.write(f"raw/{name}", name)

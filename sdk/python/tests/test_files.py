@@ -84,7 +84,8 @@ def test_behaves_like_a_path(tmp_path: Path) -> None:
     entries = [(type(it), it.name) for it in root.iterdir()]
     assert entries == [(File, "a.txt"), (File, "b.txt"), (Dir, "sub")]
     assert list(root.glob("*")) == list(root.iterdir())
-    file = list(root.rglob("*.txt"))[-1]
+    assert (next(root.glob("*.txt")).name, next(root.glob("*.csv"), None)) == ("a.txt", None)
+    file = root.rglob("*.txt")[-1]
     assert (file.read_text(), repr(file)) == ("sub/c.txt", f"File('{tmp_path}/sub/c.txt')")
     assert {file: 1}[tmp_path / "sub/c.txt"] == 1  # type: ignore[index]
     assert type(file.relative_to(root)) is type(tmp_path)

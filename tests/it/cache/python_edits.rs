@@ -24,7 +24,7 @@ def token():
 def load():
     return 'load' + token()
 
-@dg.task(retry=1)
+@dg.task(retry=2)
 def fit():
     return 'fit' + token()
 

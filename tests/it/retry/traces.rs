@@ -166,17 +166,17 @@ steps:
 ";
     let flow = "
 from dagmar import task
-@task(retry=1)
+@task(retry=2)
 def load(): print('load')
 @task
 def fit(): print('fit')
-@task(retry=1)
+@task(retry=2)
 def plot(): print('plot')
 ";
     in_each_mode(pipeline, |project, dagmar| {
         project.write("flow.py", flow);
         dagmar("run", 0);
-        let edited = flow.replace("'fit'", "'fitted'").replace("=1", "=2").replace('\'', "\"");
+        let edited = flow.replace("'fit'", "'fitted'").replace("=2", "=3").replace('\'', "\"");
         project.write("flow.py", &edited);
         let expected = [
             "changed: flow.py",

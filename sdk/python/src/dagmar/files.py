@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path, PosixPath
 from typing import Any
@@ -58,17 +58,17 @@ class Dir(DataPath):
 
     __module__ = "dagmar"
 
-    def glob(self, pattern: str, **options: Any) -> Iterator[File]:  # type: ignore[override]
+    def glob(self, pattern: str, **options: Any) -> Entries:  # type: ignore[override]
         """The entries that match a pattern."""
-        return _entries(self._local().glob(pattern, **options))
+        return Entries.of(self._local().glob(pattern, **options))
 
-    def rglob(self, pattern: str, **options: Any) -> Iterator[File]:  # type: ignore[override]
+    def rglob(self, pattern: str, **options: Any) -> Entries:  # type: ignore[override]
         """The entries that match a pattern, at any depth."""
-        return _entries(self._local().rglob(pattern, **options))
+        return Entries.of(self._local().rglob(pattern, **options))
 
-    def iterdir(self) -> Iterator[File]:  # type: ignore[override]
+    def iterdir(self) -> Entries:  # type: ignore[override]
         """The entries of this directory."""
-        return _entries(self._local().iterdir())
+        return Entries.of(self._local().iterdir())
 
     def _local(self) -> PosixPath:
         if "://" in str(self):
@@ -78,8 +78,21 @@ class Dir(DataPath):
         return PosixPath(self)
 
 
-def _entries(paths: Iterable[Path]) -> Iterator[Any]:
-    return ((Dir if path.is_dir() else File)(path) for path in sorted(paths))
+class Entries(Link, list[File]):
+    """A listing of a directory: a list that also supports `next`, like the listings of `Path`."""
+
+    @classmethod
+    def of(cls, paths: Iterable[Path]) -> Entries:
+        entries: list[Any] = [(Dir if path.is_dir() else File)(path) for path in sorted(paths)]
+        return cls(entries)
+
+    def __next__(self) -> File:
+        if not self:
+            raise StopIteration
+        return self.pop(0)
+
+    def _encode(self, encoder: Encoder) -> Any:
+        return encoder.encode_items(self, "entries")
 
 
 def scratch(name: str | os.PathLike[str] = "") -> Path:

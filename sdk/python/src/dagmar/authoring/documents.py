@@ -140,6 +140,7 @@ def _run_body(builder: Builder, pipeline: PipelineFunction[..., Any]) -> Any:
     for name, parameter in signature.parameters.items():
         hint = parameter.annotation
         variable = Variable(name, builder.root, is_list=hints.class_of(hint) is list)
+        variable.has_none_default = parameter.default is None
         bound.arguments[name] = Reference(variable, hint)
     builder.defaults = _task_defaults(pipeline)
     result = _trace(builder, pipeline, bound)

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from dagmar.authoring import hints, locations
+from dagmar.authoring import hints, locations, none_tests
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.options import merge, plain
 from dagmar.authoring.references import (
@@ -77,6 +77,10 @@ class Step:
     is_covered: bool = False
     #: Of a map that allows failures.
     failures: Reference | None = None
+    #: Of a map: the collections whose items have the positions of its results.
+    aligned_with: list[Any] = field(default_factory=list)
+    #: Of a map: the collections with which they would be aligned if no item failed.
+    shortened_from: list[Any] = field(default_factory=list)
 
     def only_if(self, condition: str) -> None:
         if condition not in self.conditions:
@@ -163,6 +167,8 @@ class Builder:
         self.constants: dict[str, Any] = {}
         #: What `steps.describe` has found out about each function.
         self.callees: dict[object, Any] = {}
+        #: The modules that `settings.check` has read.
+        self.checked_modules: set[str] = set()
         self._items: set[str] = set()
 
     @contextmanager
@@ -175,6 +181,7 @@ class Builder:
 
     def trace(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function that adds steps. `tracebacks` looks for this frame."""
+        none_tests.check(body, args, kwargs)
         return body(*args, **kwargs)
 
     def document(self) -> dict[str, Any]:
@@ -352,6 +359,8 @@ class Inputs(ReferenceEncoder):
             for step in node.steps:
                 self._step.depend_on(step.scope, step)
             return node.value
+        if isinstance(node, Expression) and node.operation == "stored":
+            return values.expression("stored", self.alias(self._step.use(node.operands[0]._node)))
         if isinstance(node, Expression):
             operands = [self.encode(operand, node.operation) for operand in node.operands]
             return values.expression(node.operation, *operands)
@@ -360,6 +369,43 @@ class Inputs(ReferenceEncoder):
     def alias(self, variable: str) -> str:
         # A number keeps the step's definition the same when the variable is renamed.
         return self.aliases.setdefault(variable, f"_{len(self.aliases) + 1}")
+
+
+def step_of(value: object) -> Step | None:
+    """The step of which a value is the whole result."""
+    node = node_of(value)
+    if isinstance(node, Expression):
+        return step_of(node.operands[0]) if node.operation == "fill" else None
+    if isinstance(node, Completion):
+        return node.steps[0] if node.steps else None
+    return node and node.step
+
+
+def check_positions(receiver: str, arguments: Sequence[Any]) -> None:
+    """Refuses the items of a map together with results from which the failed ones are missing."""
+    for results in arguments:
+        step = step_of(results)
+        if step is None or results is step.failures:
+            continue
+        if any(_is_same(items, it) for items in step.shortened_from for it in arguments):
+            raise PipelineError(
+                f"`{receiver}` gets the results of `{step.name}` and the items that they come from,"
+                " but `allow_failures` leaves out the failed items, so their positions can differ;"
+                " to keep them, write `.map(..., allow_failures=True, fill=None)`"
+            )
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    """Whether two values, which may be or contain references, are certainly equal."""
+    a, b = node_of(first), node_of(second)
+    if isinstance(a, Expression) and isinstance(b, Expression):
+        return a.operation == b.operation and _is_same(a.operands, b.operands)
+    if a is not None or b is not None:
+        return a is b
+    if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple, range)):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    is_plain = type(first) is type(second) and isinstance(first, (str, int, float, os.PathLike))
+    return first is second or (is_plain and first == second)
 
 
 def has_references(builder: Builder, value: object) -> bool:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
     A = TypeVar("A")
     B = TypeVar("B")
+    F = TypeVar("F")
     R = TypeVar("R")
     A_contra = TypeVar("A_contra", contravariant=True)
     B_contra = TypeVar("B_contra", contravariant=True)
@@ -43,6 +44,13 @@ class Mappable:
     __slots__ = ()
 
     # fmt: off
+    @overload
+    def map(  # type: ignore[overload-overlap]
+        self: Returns[R], items: Iterable[Any] | Combinations | Dir, /, *, fill: F,
+        allow_failures: Allowance, max_parallel: int = ..., batch: int = ...,
+        fail_fast: bool = ..., **fixed: Any,
+    ) -> list[R | F]: ...
+
     @overload
     def map(
         self: Returns[R], items: Combinations | Dir, /, *, allow_failures: Allowance = ...,
@@ -78,8 +86,12 @@ class Mappable:
         """Calls this for each item, in parallel, and returns the list of the results.
 
         Each item is passed as the first argument that is not among the keywords. With `dg.grid` or
-        `dg.zip`, it sets several arguments by name. The keywords `allow_failures`, `max_parallel`,
-        `batch` and `fail_fast` are options of the map. Outside of a pipeline, this is a loop.
+        `dg.zip`, it sets several arguments by name. The keywords `allow_failures`, `fill`,
+        `max_parallel`, `batch` and `fail_fast` are options of the map. Outside of a pipeline, this
+        is a loop.
+
+        With `allow_failures`, failed items are left out, so the list can be shorter than the items.
+        Add `fill=None`, or any other value, to put that in their places and keep all positions.
         """
         from dagmar.authoring import maps
 

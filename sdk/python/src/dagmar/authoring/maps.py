@@ -7,11 +7,18 @@ import inspect
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict, cast
+from typing import Any, TypedDict, Union, cast
 
 from dagmar.authoring import hints, steps
 from dagmar.authoring.context import BUILDER
-from dagmar.authoring.graph import Builder, Step, constant_options, has_references
+from dagmar.authoring.graph import (
+    Builder,
+    Step,
+    check_positions,
+    constant_options,
+    has_references,
+    step_of,
+)
 from dagmar.authoring.options import MapOptions, option_names, suggestion
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import (
@@ -54,7 +61,9 @@ def grid(**arguments: Iterable[Any] | Dir) -> Combinations:
 
 def zip(**arguments: Iterable[Any] | Dir) -> Combinations:
     """The first items of these arguments, then the second ones and so on, for `.map`."""
-    return _combinations("zip", arguments)
+    combinations = _combinations("zip", arguments)
+    check_positions("dg.zip", list(combinations.columns.values()))
+    return combinations
 
 
 def _combinations(form: str, arguments: dict[str, Any]) -> Combinations:
@@ -80,12 +89,7 @@ def failures(results: Sequence[Any]) -> list[FailedItem]:
     """The items that failed in a map with `allow_failures`, each with its `index` and `item`."""
     if isinstance(results, _Results):
         return results.failures
-    node: Any = node_of(results)
-    step = (
-        node.steps[0]
-        if isinstance(node, Completion) and node.steps
-        else getattr(node, "step", None)
-    )
+    step = step_of(results)
     if step is None or step.failures is None:
         raise PipelineError("`dg.failures` takes the result of `.map(..., allow_failures=True)`")
     return cast("list[FailedItem]", step.failures)
@@ -144,7 +148,8 @@ def _collection(items: Any) -> Any:
 
 def _plan_call(target: Any, name: str, items: Any, keywords: dict[str, Any]) -> _Call:
     known = option_names(MapOptions)
-    options = {key: value for key, value in keywords.items() if key in known and value is not None}
+    given = {key: value for key, value in keywords.items() if key in known}
+    options = {key: value for key, value in given.items() if value is not None or key == "fill"}
     fixed = {key: value for key, value in keywords.items() if key not in known}
     if isinstance(target, TaskFunction):
         signature, (bound, bound_names) = steps.call_signature(target), target._bound
@@ -174,6 +179,11 @@ def _plan_call(target: Any, name: str, items: Any, keywords: dict[str, Any]) -> 
             f"`{key}` is both an argument of `{name}` and an option of `.map`; to set the argument,"
             f" write `dg.task(functools.partial({name}, {key}=...)).map(items)`, or rename it"
         )
+    if "fill" in given and "allow_failures" not in given:
+        raise PipelineError(
+            "`fill` stands for the results of failed items, so it needs `allow_failures`:"
+            f" `{name}.map(items, allow_failures=True, fill=None)`"
+        )
     is_first = parameter is not None and parameter is remaining[0]
     is_positional = is_first and remaining[0].kind is not inspect.Parameter.KEYWORD_ONLY
     return _Call(target, name, fixed, options, signature.parameters, parameter, is_positional)
@@ -196,11 +206,13 @@ def _loop(call: _Call, source: Any) -> list[Any]:
             if allowed is not True and allowed != "all" and len(results.failures) >= allowed:
                 raise
             results.failures.append({"index": index, "item": item})
+            if "fill" in call.options:
+                results.append(call.options["fill"])
     return results if "allow_failures" in call.options else list(results)
 
 
 def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
-    options = constant_options(call.options)
+    options = constant_options({key: it for key, it in call.options.items() if key != "fill"})
     allowed = options.pop("allow_failures", False)
     sources = _Sources(builder, call)
     columns, item_hints = _columns(call, items)
@@ -218,6 +230,11 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
             result = call.target(*args, **kwargs)
         output = _collected(builder, call.name, result)
     step.keys["branch"] = branch.document()
+    results = Reference(Completion([step]), hints.NONE)
+    if output is not None:
+        variable = Variable(output, step.scope, step, is_list=True)
+        results = Reference(variable, hints.list_of(hint_of(result)))
+        _record_positions(step, items, drops=bool(allowed) and "fill" not in call.options)
     if allowed is not False:
         name = builder.variable_name(f"{step.name}_failures")
         step.keys.update(allow_failures="all" if allowed is True else allowed, failures_as=name)
@@ -228,10 +245,26 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
         step.failures = (
             computed("rename", failed, names, hint=failed._hint) if is_renamed else failed
         )
-    if output is None:
-        return Reference(Completion([step]), hints.NONE)
-    results = Variable(output, step.scope, step, is_list=True)
-    return Reference(results, hints.list_of(hint_of(result)))
+        if output is not None and "fill" in call.options:
+            fill = call.options["fill"]
+            hint = hints.list_of(Union[hint_of(result), hint_of(fill)])
+            # Only the indices are needed, so the failed items are not fetched or unpickled.
+            return computed("fill", results, computed("stored", failed), fill, hint=hint)
+    return results
+
+
+def _record_positions(step: Step, items: Any, *, drops: bool) -> None:
+    """Notes to which lists the results of a map correspond, also through earlier maps."""
+    if isinstance(items, Combinations) and items.is_grid:
+        return
+    lists = step.shortened_from if drops else step.aligned_with
+    for column in items.columns.values() if isinstance(items, Combinations) else [items]:
+        is_empty = isinstance(column, list) and not column
+        if not is_empty and hints.class_of(hint_of(column)) is not Dir:
+            lists.append(column)
+        if (source := step_of(column)) and column is not source.failures:
+            lists += source.aligned_with
+            step.shortened_from += source.shortened_from
 
 
 def _columns(call: _Call, items: Any) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -83,6 +83,8 @@ class MapOptions(TypedDict, total=False):
 
     allow_failures: bool | int | Literal["all"]
     "The number of items that may fail, or `True` for any number."
+    fill: object
+    "The result of each failed item. Without it, failed items are left out of the list."
     max_parallel: int
     batch: int
     fail_fast: bool
@@ -151,6 +153,17 @@ def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
     for option in given:
         if option not in known:
             raise PipelineError(f"{owner} has no option `{option}`{suggestion(option, known)}")
+
+
+def check_task_options(owner: str, given: Mapping[str, Any], options: type) -> None:
+    """Like `check_options`, for options that include those of `TaskDefaults`."""
+    check_options(owner, given, options)
+    if isinstance(given.get("retry"), int) and given["retry"] == 1:
+        raise PipelineError(
+            f"`retry={given['retry']}` in {owner} never retries, because `retry` counts attempts,"
+            " including the first; write `retry=2` for one retry, or"
+            ' `retry={"max_attempts": 1}` to turn off the retries of a default'
+        )
 
 
 def merge(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:

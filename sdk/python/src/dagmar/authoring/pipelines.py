@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, overload
 
 from dagmar.authoring.context import BUILDER
-from dagmar.authoring.options import NestedOptions, PipelineOptions, check_options
+from dagmar.authoring.options import NestedOptions, PipelineOptions, check_task_options
 from dagmar.authoring.tasks import Decorated, check_decorator
 from dagmar.errors import PipelineError
 from dagmar.runtime import tracing
@@ -60,7 +60,7 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
 
     def options(self, **options: Unpack[NestedOptions]) -> Self:
         """The same pipeline with other defaults for its tasks."""
-        check_options(f"`{self.name}.options`", options, NestedOptions)
+        check_task_options(f"`{self.name}.options`", options, NestedOptions)
         return self._with_options(options)
 
     def define(self, arguments: Mapping[str, Any], *, inline: bool = False) -> Definition:

@@ -43,6 +43,8 @@ class Variable:
     declaration: dict[str, str] | None = None
     #: Whether it is stored item by item, so that a map can iterate over it.
     is_list: bool = False
+    #: Of an input of the run, whose annotation may not say so.
+    has_none_default: bool = False
 
 
 @dataclass(eq=False)
@@ -154,9 +156,14 @@ class Reference(Link):
         raise _value_needed(owner, f"call `.{method}()` on", _IN_A_TASK)
 
     def __iter__(self) -> Iterator[Any]:
-        if (parts := hints.elements(self._hint)) is not None:
-            return iter([self[index] for index in range(len(parts))])
         assignment = unpacking.current(sys._getframe(1))
+        if (parts := hints.elements(self._hint)) is not None:
+            if assignment is not None and assignment.targets not in (None, len(parts)):
+                raise PipelineError(
+                    f"cannot unpack `{label(self)}` into {assignment.targets} names: it is"
+                    f" {hints.describe(self._hint)}, of length {len(parts)}"
+                )
+            return iter([self[index] for index in range(len(parts))])
         if assignment is None:
             raise _value_needed(self, "iterate over", _FOR_EACH)
         if assignment.targets is None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from dagmar.authoring import hints
 from dagmar.authoring.context import required_builder
 from dagmar.authoring.documents import KINDS
-from dagmar.authoring.graph import Builder, Inputs, Step, has_references
-from dagmar.authoring.options import CallOptions, check_options, merge
+from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, has_references
+from dagmar.authoring.options import CallOptions, check_task_options, merge
 from dagmar.authoring.references import Completion, Reference, Variable, node_of
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
@@ -31,7 +31,7 @@ class _Script:
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """The same kind of step with the options of a task."""
-        check_options(f"`{self._form}.options`", options, CallOptions)
+        check_task_options(f"`{self._form}.options`", options, CallOptions)
         return type(self)(merge(self._options, options))
 
     def _add(
@@ -47,6 +47,7 @@ class _Script:
                 f"`{self._form}` takes constant text; pass values as keywords, which it receives as"
                 " variables"
             )
+        check_positions(self._form, list(inputs.values()))
         name, after = options.pop("name", name), options.pop("after", None)
         arguments = {key: _plain(builder, f"{name}_{key}", inputs[key], options) for key in inputs}
         options = builder.task_keys(options)
@@ -136,3 +137,6 @@ class Notebook(_Script):
 
 shell = Shell({})
 notebook = Notebook({})
+# `help` shows the docstring of the class for an instance.
+Shell.__doc__ = Shell.__call__.__doc__
+Notebook.__doc__ = Notebook.__call__.__doc__

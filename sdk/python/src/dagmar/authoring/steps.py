@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from dagmar.authoring import by_value, hints, locations
-from dagmar.authoring.graph import Builder, Inputs, Step, python_keys
+from dagmar.authoring import by_value, hints, locations, settings
+from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, python_keys
 from dagmar.authoring.options import summary
 from dagmar.authoring.pipelines import NOT_A_VALUE, PipelineFunction
 from dagmar.authoring.references import Completion, Reference
@@ -76,6 +76,8 @@ def _command(builder: Builder, task: TaskFunction[..., Any]) -> str | None:
             root = locations.external_root(found.__module__)
             if root and root not in builder.search_path:
                 builder.search_path = [root, *builder.search_path]
+            if builder.functions is None:
+                settings.check(task.name, task.function, builder.checked_modules)
             return command
     # Only a pickle can replace the references in a closure with their values.
     if builder.functions is None or _captures_references(task.function):
@@ -124,6 +126,7 @@ def add_task_step(
     """Adds a step without outputs that calls `function` with the task's arguments and `extra`."""
     callee = describe(builder, task)
     bound = bind(task.name, callee.signature, *arguments)
+    check_positions(task.name, [*arguments[0], *arguments[1].values()])
     # A wrapper may look for its arguments in the positions in which they were written.
     positions = len(arguments[0]) if hasattr(task.function, "__wrapped__") else 0
     inputs = {**_by_name(bound, positions), **constructor_arguments(builder, task), **(extra or {})}
@@ -138,8 +141,13 @@ def add_task_step(
     after = options.pop("after", None)
     options.pop("name", None)
     keys = {**python_keys(callee.command or _BY_VALUE), **builder.task_keys(options)}
-    if isinstance(task.function, type) and not (keys.get("exclusive") or keys.get("mutex")):
-        keys.setdefault("reuse", True)
+    if isinstance(task.function, type) and keys.setdefault("reuse", True):
+        for option in filter(keys.get, ("exclusive", "mutex")):
+            raise PipelineError(
+                f"`{option}` needs a new process for each call, so the class `{task.name}` would be"
+                f" constructed again each time; add `reuse=False` to accept that, or remove"
+                f" `{option}` and limit concurrency with `resources` or `max_parallel`"
+            )
     step = builder.add_step(task.name, keys, after)
     step.keys["with"] = Inputs(builder, step).arguments(inputs)
     return step

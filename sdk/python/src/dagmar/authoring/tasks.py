@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from dagmar.authoring import locations
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.mappable import Mappable
-from dagmar.authoring.options import CallOptions, TaskOptions, check_options, merge
+from dagmar.authoring.options import CallOptions, TaskOptions, check_task_options, merge
 from dagmar.errors import PipelineError
 from dagmar.runtime import tracing
 
@@ -135,7 +135,7 @@ class TaskFunction(Decorated, Generic[P, R]):
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """The same task with other options: `fit.options(gpus=2, after=setup())(data)`."""
-        check_options(f"`{self.name}.options`", options, CallOptions)
+        check_task_options(f"`{self.name}.options`", options, CallOptions)
         return self._with_options(options)
 
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
@@ -182,7 +182,7 @@ class ClassTask(Mappable):
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """The same task with other options, which have no effect outside of a pipeline."""
-        check_options(f"`{type(self).__name__}.options`", options, CallOptions)
+        check_task_options(f"`{type(self).__name__}.options`", options, CallOptions)
         return self
 
 
@@ -228,6 +228,10 @@ def _class_task(cls: type, options: Mapping[str, Any], /, *args: Any, **kwargs: 
     return instance
 
 
+def is_class_task(value: object) -> bool:
+    return isinstance(value, type) and isinstance(value.__new__, _Constructor)
+
+
 def _decorate_class(cls: type, options: Mapping[str, Any]) -> Any:
     if BUILDER.get() is not None or locations.find_by_name(cls) is cls:
         # This is `task(SomeClass)`, which must not change a class that other code uses.
@@ -241,7 +245,7 @@ def _decorate_class(cls: type, options: Mapping[str, Any]) -> Any:
 
 def check_decorator(name: str, function: object, options: Mapping[str, Any], known: type) -> None:
     try:
-        check_options(f"`@{name}`", options, known)
+        check_task_options(f"`@{name}`", options, known)
         if function is not None and not callable(function):
             raise PipelineError(f"`@{name}` takes a function, and options only as keywords")
     except PipelineError as error:
@@ -270,6 +274,13 @@ def task(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     """Makes the calls of a function in a pipeline its steps: `@task` or `@task(retry=3)`.
 
     A class is constructed once in each process, and its `__call__` is the task.
+
+    `retry` counts attempts, including the first: `retry=3` retries twice.
+
+    The other options are `name` and `description`; `timeout`, `idempotent`, `exclusive` and `mutex`
+    for attempts; `cpus`, `memory`, `gpus`, `resources`, `requires` and `priority` for scheduling;
+    `python`, `container`, `env`, `secrets`, `working_dir`, `reuse` and `warm` for the process;
+    `cache`, `trace` and `varies` for caching; and `catalog` and `keep` for files.
     """
     check_decorator("task", function, options, TaskOptions)
     if function is None:

@@ -15,6 +15,12 @@ from dagmar.runtime.startup._dagmar_imports import is_library
 
 T = TypeVar("T")
 
+READ_DURING_IMPORT = (
+    "reads the command line while the module is imported. Steps import it without a command line,"
+    ' so every option would have its default. Move that code under `if __name__ == "__main__":`,'
+    " and pass the values as arguments of the pipeline or the function"
+)
+
 #: Other libraries read the command line only to record it.
 _PARSERS = ("absl", "argparse", "click", "docopt", "fire", "optparse", "typer")
 
@@ -61,9 +67,4 @@ def import_without_arguments(import_module: Callable[[str], T], name: str) -> T:
             sys.argv = original
         # Also if the module has caught the exception.
         if watched.reader:
-            raise StepError(
-                f"{watched.reader} reads the command line while the module is imported. Steps"
-                " import it without a command line, so every option would have its default. Move"
-                ' that code under `if __name__ == "__main__":`, and pass the values as arguments'
-                " of the pipeline or the function"
-            ) from None
+            raise StepError(f"{watched.reader} {READ_DURING_IMPORT}") from None

@@ -80,6 +80,9 @@ class _WorkerSource:
     def parameter(self, name: str) -> Any:
         return load(name, self._is_argument)
 
+    def stored(self, name: str) -> Any:
+        return _stored(name)[0]
+
     def path(self, reference: dict[str, Any]) -> Any:
         if not (items := self._received.get(_key(reference))):
             raise FetchError(f"not a valid reference to stored data: {reference}")

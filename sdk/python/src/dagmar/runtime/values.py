@@ -46,6 +46,8 @@ _INLINE_BYTES_MAX = 1 << 10
 #: For how long a client keeps a pickle that no pipeline has used again. Uploads take far less.
 _CLIENT_PICKLE_SECONDS = 24 * 3600
 _INFINITY = float("inf")
+#: Just below the size at which the engine ends a list of failed items (`FAILED_ITEMS_BYTES_MAX`).
+_FAILURES_BYTES_MAX = 1_000_000
 
 
 def _files(directory: Any, pattern: str) -> list[Any]:
@@ -65,7 +67,21 @@ def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(columns, row)) for row in zip(*columns.values())]
 
 
-#: The operations of an expression, besides `parameter`.
+def _fill(results: list[Any], failures: list[Any], fill: Any) -> list[Any]:
+    """The results of a map, with `fill` at the indices of `failures`, which are still encoded."""
+    import json
+
+    if len(json.dumps(failures, ensure_ascii=False).encode()) >= _FAILURES_BYTES_MAX:
+        raise ValueError(
+            "`fill` cannot keep the positions of the results, because the list of the failed items"
+            " exceeds 1 MB; catch the error in the task and return a placeholder instead"
+        )
+    failed, remaining = {it["index"] for it in failures}, iter(results)
+    count = len(results) + len(failed)
+    return [fill if index in failed else next(remaining) for index in range(count)]
+
+
+#: The operations of an expression, besides `parameter` and `stored`, which a `Source` provides.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
@@ -74,6 +90,7 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     ),
     "items": _items,
     "zip": _zip,
+    "fill": _fill,
     "rename": lambda failures, names: [
         {**it, "item": {names[key]: value for key, value in it["item"].items()}} for it in failures
     ],
@@ -169,6 +186,9 @@ class Source(Protocol):
     def parameter(self, name: str) -> Any:
         """The decoded value of a parameter."""
 
+    def stored(self, name: str) -> Any:
+        """The encoded value of a parameter."""
+
     def path(self, reference: dict[str, Any]) -> str | os.PathLike[str]:
         """The location of a file or directory."""
 
@@ -184,7 +204,9 @@ def decode(stored: Any, source: Source) -> Any:
         return stored
     if EXPRESSION_KEY in stored:
         operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
-        return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)
+        if operation in ("parameter", "stored"):
+            return getattr(source, operation)(*operands)
+        return OPERATIONS[operation](*operands)
     if OBJECT_KEY in stored:
         links = decode(stored.get("links", []), source)
         return objects.parse(_pickle_content(stored["pickle"], source), links)
