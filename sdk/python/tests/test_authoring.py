@@ -260,7 +260,11 @@ def test_is_none_on_a_reference_fails_at_its_line(lib: Any) -> None:
         lib.add(1)
         dg.loop(lambda it: lib.add(1 if it is None else it), None, max_iterations=2)
 
-    cases: list[Any] = [(parameter, 1, "limit =="), (result, 2, "found.size !="), (state, 2, "it ==")]
+    cases: list[Any] = [
+        (parameter, 1, "limit =="),
+        (result, 2, "found.size !="),
+        (state, 2, "it =="),
+    ]
     for body, offset, test in cases:
         with pytest.raises(dg.PipelineError) as caught:
             steps_of(body)
@@ -319,7 +323,7 @@ def test_a_setting_that_steps_would_not_get_is_refused(
 
 def test_fill_refuses_a_list_of_failures_that_may_be_incomplete() -> None:
     with pytest.raises(ValueError, match="cannot keep the positions"):
-        values.OPERATIONS["fill"]([1], [{"index": 0, "item": "x" * (1 << 20)}], None)
+        values.failed_indices([{"index": 0, "item": "x" * (1 << 20)}])
 
 
 def test_help_describes_the_api() -> None:

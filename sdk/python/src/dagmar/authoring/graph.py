@@ -359,8 +359,9 @@ class Inputs(ReferenceEncoder):
             for step in node.steps:
                 self._step.depend_on(step.scope, step)
             return node.value
-        if isinstance(node, Expression) and node.operation == "stored":
-            return values.expression("stored", self.alias(self._step.use(node.operands[0]._node)))
+        if isinstance(node, Expression) and node.operation == "failed_indices":
+            name = self.alias(self._step.use(node.operands[0]._node))
+            return values.expression(node.operation, name)
         if isinstance(node, Expression):
             operands = [self.encode(operand, node.operation) for operand in node.operands]
             return values.expression(node.operation, *operands)
@@ -378,7 +379,7 @@ def step_of(value: object) -> Step | None:
         return step_of(node.operands[0]) if node.operation == "fill" else None
     if isinstance(node, Completion):
         return node.steps[0] if node.steps else None
-    return node and node.step
+    return node.step if node else None
 
 
 def check_positions(receiver: str, arguments: Sequence[Any]) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from typing import Literal, Protocol, TypeVar, Union
+    from typing import Literal, NoReturn, Protocol, TypeVar, Union
 
     from dagmar.authoring.maps import Combinations
     from dagmar.files import Dir
@@ -45,7 +45,7 @@ class Mappable:
 
     # fmt: off
     @overload
-    def map(  # type: ignore[overload-overlap]
+    def map(
         self: Returns[R], items: Iterable[Any] | Combinations | Dir, /, *, fill: F,
         allow_failures: Allowance, max_parallel: int = ..., batch: int = ...,
         fail_fast: bool = ..., **fixed: Any,
@@ -54,31 +54,32 @@ class Mappable:
     @overload
     def map(
         self: Returns[R], items: Combinations | Dir, /, *, allow_failures: Allowance = ...,
-        max_parallel: int = ..., batch: int = ..., fail_fast: bool = ..., **fixed: Any,
+        max_parallel: int = ..., batch: int = ..., fail_fast: bool = ..., fill: NoReturn = ...,
+        **fixed: Any,
     ) -> list[R]: ...
 
     @overload
     def map(
         self: Returns[R], items: Iterable[Any], /, *, batch: int, allow_failures: Allowance = ...,
-        max_parallel: int = ..., fail_fast: bool = ..., **fixed: Any,
+        max_parallel: int = ..., fail_fast: bool = ..., fill: NoReturn = ..., **fixed: Any,
     ) -> list[R]: ...
 
     @overload
     def map(
         self: TakesMore[R], items: Iterable[Any], /, *, allow_failures: Allowance = ...,
-        max_parallel: int = ..., fail_fast: bool = ..., **fixed: Any,
+        max_parallel: int = ..., fail_fast: bool = ..., fill: NoReturn = ..., **fixed: Any,
     ) -> list[R]: ...
 
     @overload
     def map(
         self: TakesTwo[A, B, R], items: Iterable[A | B], /, *, allow_failures: Allowance = ...,
-        max_parallel: int = ..., fail_fast: bool = ..., **fixed: Any,
+        max_parallel: int = ..., fail_fast: bool = ..., fill: NoReturn = ..., **fixed: Any,
     ) -> list[R]: ...
 
     @overload
     def map(
         self: TakesOne[A, R], items: Iterable[A], /, *, allow_failures: Allowance = ...,
-        max_parallel: int = ..., fail_fast: bool = ..., **fixed: Any,
+        max_parallel: int = ..., fail_fast: bool = ..., fill: NoReturn = ..., **fixed: Any,
     ) -> list[R]: ...
     # fmt: on
 

@@ -248,8 +248,7 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
         if output is not None and "fill" in call.options:
             fill = call.options["fill"]
             hint = hints.list_of(Union[hint_of(result), hint_of(fill)])
-            # Only the indices are needed, so the failed items are not fetched or unpickled.
-            return computed("fill", results, computed("stored", failed), fill, hint=hint)
+            return computed("fill", results, computed("failed_indices", failed), fill, hint=hint)
     return results
 
 

@@ -67,6 +67,9 @@ class Store:
         return None if resolved is _SKIPPED else resolved
 
     def parameter(self, name: str) -> Any:
+        return self.load(self.stored(name))
+
+    def stored(self, name: str) -> Any:
         raise LookupError(f"the value refers to the parameter `{name}`, which is not in its scope")
 
     def path(self, reference: dict[str, Any]) -> Path:
@@ -87,6 +90,9 @@ class Store:
         if operation == "parameter":
             name = stored["of"][0]
             return self._resolve(scope[name], scope) if name in scope else _SKIPPED
+        if operation == "failed_indices":
+            name = stored["of"][0]
+            return values.failed_indices(self.expand(scope[name])) if name in scope else _SKIPPED
         operands = [self._resolve(operand, scope) for operand in stored["of"]]
         if any(operand is _SKIPPED for operand in operands):
             return _SKIPPED

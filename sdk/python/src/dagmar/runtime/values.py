@@ -67,8 +67,8 @@ def _zip(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(columns, row)) for row in zip(*columns.values())]
 
 
-def _fill(results: list[Any], failures: list[Any], fill: Any) -> list[Any]:
-    """The results of a map, with `fill` at the indices of `failures`, which are still encoded."""
+def failed_indices(failures: list[Any]) -> list[int]:
+    """The indices in the encoded list of a map's failed items, which need not be fetched."""
     import json
 
     if len(json.dumps(failures, ensure_ascii=False).encode()) >= _FAILURES_BYTES_MAX:
@@ -76,12 +76,16 @@ def _fill(results: list[Any], failures: list[Any], fill: Any) -> list[Any]:
             "`fill` cannot keep the positions of the results, because the list of the failed items"
             " exceeds 1 MB; catch the error in the task and return a placeholder instead"
         )
-    failed, remaining = {it["index"] for it in failures}, iter(results)
+    return [it["index"] for it in failures]
+
+
+def _fill(results: list[Any], indices: list[int], fill: Any) -> list[Any]:
+    failed, remaining = set(indices), iter(results)
     count = len(results) + len(failed)
     return [fill if index in failed else next(remaining) for index in range(count)]
 
 
-#: The operations of an expression, besides `parameter` and `stored`, which a `Source` provides.
+#: The operations of an expression, besides `parameter` and `failed_indices`, which read a `Source`.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
@@ -204,9 +208,9 @@ def decode(stored: Any, source: Source) -> Any:
         return stored
     if EXPRESSION_KEY in stored:
         operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
-        if operation in ("parameter", "stored"):
-            return getattr(source, operation)(*operands)
-        return OPERATIONS[operation](*operands)
+        if operation == "failed_indices":
+            return failed_indices(source.stored(*operands))
+        return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)
     if OBJECT_KEY in stored:
         links = decode(stored.get("links", []), source)
         return objects.parse(_pickle_content(stored["pickle"], source), links)
