@@ -192,4 +192,6 @@ def test_an_item_announces_its_report_and_its_own_files(project: Project) -> Non
             tracing.end_item()
     """
     expected = ["begin/report", "own/scratch", "artifacts/model.bin", "called/f", "end"]
-    assert run_function(project, source)[2:] == expected
+    # Some versions of glob try to list a path that does not exist.
+    calls = [call for call in run_function(project, source) if not call.startswith("list ")]
+    assert calls[2:] == expected

@@ -189,13 +189,23 @@ def _step_process(environment: Mapping[str, str], directory: str) -> Iterator[No
         restore.callback(os.chdir, os.getcwd())
         restore.callback(setattr, sys, "argv", sys.argv)
         restore.callback(sys.path.__setitem__, slice(None), list(sys.path))
-        # An asynchronous task starts an event loop, and a notebook is already inside of one.
-        restore.callback(asyncio._set_running_loop, asyncio._get_running_loop())
-        asyncio._set_running_loop(None)
+        _leave_event_loop(restore)
         _set_environment(environment)
         os.chdir(directory)
         restore.callback(metrics.flush)
         yield
+
+
+def _leave_event_loop(restore: ExitStack) -> None:
+    """A task may start an event loop, and a notebook is already inside of one."""
+    if (loop := asyncio._get_running_loop()) is None:
+        return
+    # Since Python 3.14, a thread has one current task, whatever its loop.
+    if (task := asyncio.current_task(loop)) is not None:
+        asyncio._leave_task(loop, task)
+        restore.callback(asyncio._enter_task, loop, task)
+    asyncio._set_running_loop(None)
+    restore.callback(asyncio._set_running_loop, loop)
 
 
 def _set_environment(environment: Mapping[str, str]) -> None:
