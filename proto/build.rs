@@ -5,13 +5,14 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
     "dagmar/v1/inspect.proto",
     "dagmar/v1/run.proto",
     "dagmar/v1/diagram.proto",
+    "dagmar/v1/pipeline.proto",
     "dagmar/v1/schedule.proto",
     "dagmar/v1/worker.proto",
     "dagmar/v1/worker_admin.proto",
@@ -57,6 +58,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             format!("::dagmar_common::{module}::{name}"),
         );
     }
+    builder =
+        builder.extern_path(".dagmar.v1.TriggerKind", "::dagmar_common::context::TriggerKind");
     builder.compile_fds(descriptors)?;
     Ok(())
 }

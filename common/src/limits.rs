@@ -261,3 +261,10 @@ pub const REPEATED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Parameters of an attempt beyond the initial ones are stored completely up to this size; above
 /// it, only those that no earlier record of the same frame holds.
 pub const ATTEMPT_PARAMETERS_BYTES_MAX: usize = 16 << 10;
+
+/// The name of a deployed pipeline, which leaves space for a partition in the ids of its runs.
+pub const PIPELINE_NAME_BYTES_MAX: usize = 64;
+/// The versions of a deployed pipeline that are kept for rollbacks, and its ended backfills.
+pub const PIPELINE_HISTORY_MAX: u32 = 100;
+/// The partitions of one backfill: more than two years of hours.
+pub const BACKFILL_PARTITIONS_MAX: u32 = 20_000;

@@ -1,16 +1,90 @@
 //! Pipeline schedules: cron expressions, and their translation for crontab, systemd and Argo.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use croner::parser::CronParser;
 use croner::time::days_in_month;
 use croner::{CronComponent, CronPattern, Weekday};
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+
+use crate::error::{Code, Error, sanitize};
+use crate::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
     pub cron: CronExpression,
     /// An IANA name such as `Europe/Oslo`; None for the time zone of the machine.
     pub time_zone: Option<String>,
+}
+
+/// The 29th of February falls on each weekday within this many days.
+const SEARCHED_DAYS_MAX: usize = 41 * 366;
+
+impl Schedule {
+    pub fn new(cron: &str, zone: Option<String>) -> Result<Self, Error> {
+        let cron = cron.parse().map_err(|it: CronError| Error::new(Code::Usage, it.to_string()))?;
+        zone.as_deref().map(time_zone).transpose()?;
+        Ok(Schedule { cron, time_zone: zone })
+    }
+
+    /// The first time later than `after`.
+    pub fn next_time(&self, after: WallTime) -> Option<WallTime> {
+        self.times_after(after).next()
+    }
+
+    /// All times later than `after`, in order.
+    ///
+    /// When daylight saving starts, a skipped time fires an hour later. When it ends, a repeated
+    /// time fires once, except in a schedule that fires every hour.
+    pub fn times_after(&self, after: WallTime) -> impl Iterator<Item = WallTime> {
+        let zone = self.zone();
+        let today = zone.to_datetime(after.to_timestamp()).date();
+        let days = today.series(jiff::Span::new().days(1)).take(SEARCHED_DAYS_MAX);
+        let times = days.flat_map(move |day| self.times_on(day, &zone));
+        times.filter(move |time| *time > after)
+    }
+
+    /// A time in the form for a run id: `20261224-0600`. A repeated local time ends in `b`.
+    pub fn format_time(&self, time: WallTime) -> String {
+        let (zone, time) = (self.zone(), time.to_timestamp());
+        let local = zone.to_datetime(time);
+        let is_repeated = zone.to_timestamp(local).is_ok_and(|first| first != time);
+        format!("{}{}", local.strftime("%Y%m%d-%H%M"), if is_repeated { "b" } else { "" })
+    }
+
+    fn zone(&self) -> TimeZone {
+        let named = self.time_zone.as_deref().and_then(|name| time_zone(name).ok());
+        named.unwrap_or_else(TimeZone::system)
+    }
+
+    fn times_on(&self, day: Date, zone: &TimeZone) -> BTreeSet<WallTime> {
+        let number = |number: i8| number.unsigned_abs().into();
+        let weekday = number(day.weekday().to_sunday_zero_offset());
+        if !self.cron.matches_date(
+            day.year().into(),
+            number(day.month()),
+            number(day.day()),
+            weekday,
+        ) {
+            return BTreeSet::new();
+        }
+        let is_hourly = self.cron.0.hours.values().len() == 24;
+        let instants = self.cron.times_of_day().flat_map(|(hour, minute)| {
+            let time = zone.to_ambiguous_timestamp(day.at(hour as i8, minute as i8, 0, 0));
+            [time.compatible().ok(), time.later().ok().filter(|_| is_hourly)]
+        });
+        instants.flatten().map(WallTime::from).collect()
+    }
+}
+
+/// Looks up a time zone by its IANA name.
+pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
+    TimeZone::get(name).map_err(|_| {
+        Error::new(Code::Usage, format!("unknown time zone `{}`", sanitize(name)))
+            .with_help("use an IANA name such as `Europe/Oslo` or `UTC`")
+    })
 }
 
 /// Five cron fields such as `0 6 * * MON-FRI`, or a shorthand such as `@daily`.

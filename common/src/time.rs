@@ -88,6 +88,12 @@ impl std::ops::Add<Span> for BootTime {
     }
 }
 
+impl From<jiff::Timestamp> for WallTime {
+    fn from(time: jiff::Timestamp) -> Self {
+        WallTime(time.as_microsecond())
+    }
+}
+
 impl WallTime {
     pub fn plus(self, span: Span) -> Self {
         WallTime(self.0.saturating_add_unsigned(span.0))
@@ -116,6 +122,21 @@ impl WallTime {
         let (year, month, day, hour, minute, second, micros) = self.civil();
         let millis = micros / 1_000;
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
+    }
+
+    /// RFC 3339 in UTC with whole seconds: `2026-11-20T10:02:11Z`.
+    pub fn rfc3339_seconds(self) -> String {
+        self.to_timestamp().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    }
+
+    /// Times beyond the calendar become its first or last instant.
+    pub fn to_timestamp(self) -> jiff::Timestamp {
+        let bound = if self.0 < 0 { jiff::Timestamp::MIN } else { jiff::Timestamp::MAX };
+        jiff::Timestamp::from_microsecond(self.0).unwrap_or(bound)
+    }
+
+    pub fn minus(self, span: Span) -> Self {
+        WallTime(self.0.saturating_sub_unsigned(span.0))
     }
 
     /// The time since `earlier`; 0 if the clock was set back in between.

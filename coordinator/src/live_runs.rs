@@ -162,7 +162,7 @@ pub(crate) fn stage(
         match reply {
             Reply::Dropped => return Ok(Err(Refusal::NotStaged)),
             Reply::Refused(refusal) => return Ok(Err(refusal)),
-            Reply::Done | Reply::RetryLater | Reply::Submitted { .. } => {}
+            Reply::Done | Reply::RetryLater | Reply::Submitted { .. } | Reply::Created(_) => {}
         }
     }
     Ok(Ok(Payload::Staged(digest)))
@@ -274,7 +274,7 @@ pub(crate) fn check_reply(reply: Reply) -> Result<(), Error> {
     match reply {
         Reply::Dropped => Err(leader_changed_error()),
         Reply::Refused(refusal) => Err(refusal_error(refusal)),
-        Reply::Done | Reply::RetryLater | Reply::Submitted { .. } => Ok(()),
+        Reply::Done | Reply::RetryLater | Reply::Submitted { .. } | Reply::Created(_) => Ok(()),
     }
 }
 
@@ -326,6 +326,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_detail("that version does not support this request")
                 .with_help("upgrade all coordinators, then try again")
         }
+        Refusal::Pipeline(refusal) => Error::new(Code::Busy, format!("{refusal:?}")),
         Refusal::RequestReused => Error::new(
             Code::RequestReused,
             "this request id was already used for a different request",

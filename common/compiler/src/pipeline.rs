@@ -49,6 +49,9 @@ pub struct PipelineSource {
     pub configuration: ConfigurationSource,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
     pub is_graph_only: bool,
+    /// Whether the result is stored for later runs, which supply missing values and their own
+    /// logical time.
+    pub is_template: bool,
     /// `run --trace`: whether `trace` is on unless the pipeline or a step turns it off.
     pub is_traced: bool,
 }
@@ -176,7 +179,7 @@ impl PipelineSource {
             converted: Some(&self.converted),
             rejects_undeclared: self.rejects_undeclared,
             values: Some(&self.values),
-            allows_missing: self.is_graph_only,
+            allows_missing: self.is_graph_only || self.is_template,
         }
     }
 

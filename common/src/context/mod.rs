@@ -138,6 +138,11 @@ impl RunContext {
         self.nested_files.keys().chain(main)
     }
 
+    /// Whether the run only simulates its steps.
+    pub fn is_mocked(&self) -> bool {
+        self.executor.as_ref().is_some_and(|executor| executor.kind == "mocked")
+    }
+
     /// The user who started the run. Others may have retried it since.
     pub fn owner(&self) -> Option<&Submitter> {
         self.first_submitter.as_ref().or(self.submitter.as_ref())

@@ -100,6 +100,7 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         approvals: graph.approvals.clone(),
         step_descriptions: graph.step_descriptions.iter().map(StepDescription::to_wire).collect(),
         result_json: graph.result.as_ref().map_or("", Value::raw_json).to_owned(),
+        settings: graph.settings.to_wire(),
     }
 }
 

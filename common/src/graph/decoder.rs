@@ -99,7 +99,7 @@ impl StreamingDecoder {
             return Err(malformed("the version is missing"));
         }
         let repeats = matches!(field, 4..=7 | 10..=12);
-        if field > 13 || field < self.field || (field == self.field && !repeats) {
+        if field > 14 || field < self.field || (field == self.field && !repeats) {
             return Err(DecodeError::NotCanonical);
         }
         if tag & 7 != if matches!(field, 1 | 8) { VARINT } else { LENGTH } {
@@ -159,6 +159,9 @@ impl StreamingDecoder {
                 self.graph.step_descriptions.push(description);
             }
             13 => self.graph.result = Some(codec::result_from_wire(text()?)?),
+            14 => {
+                self.graph.settings = super::PipelineSettings::from_wire(decode_canonical(body)?)?
+            }
             _ => {
                 let composite = composite_from_wire(decode_canonical(body)?)?;
                 self.graph.composites.push(composite);

@@ -39,8 +39,8 @@ impl Graph {
         index.ok().map(|index| descriptions[index].text.as_str())
     }
 
-    /// This graph with the descriptions and the result of `other`, none of which affect its steps.
-    /// Sections beyond those of `other` keep their descriptions.
+    /// This graph with the descriptions, the result and the settings of `other`, none of which
+    /// affect its steps. Sections beyond those of `other` keep their descriptions.
     #[must_use]
     pub fn with_descriptions_of(&self, other: &Graph) -> Graph {
         let is_beyond = |it: &&StepDescription| it.section.0 as usize >= other.sections.len();
@@ -48,6 +48,7 @@ impl Graph {
         Graph {
             description: other.description.clone(),
             result: other.result.clone(),
+            settings: other.settings.clone(),
             step_descriptions: other.step_descriptions.iter().chain(kept).cloned().collect(),
             ..self.clone()
         }

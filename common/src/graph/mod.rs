@@ -23,6 +23,7 @@ mod replay;
 mod required_level;
 mod secrets;
 mod section;
+mod settings;
 mod task;
 mod verifier;
 
@@ -54,6 +55,11 @@ pub use propagate::{DeclaredSecrets, propagate_between_tasks};
 pub use replay::{Replay, ReplayMode};
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, NodeKind, Section};
+pub use settings::{
+    AlertEvent, AlertRule, OBJECT_PARAMETER, ObjectTrigger, PIPELINE_NAME_RULE, Partitioning,
+    PipelineSettings, SCHEDULED_TIME_PARAMETER, SETTINGS_ENTRIES_MAX, ScheduleTrigger, Triggers,
+    is_pipeline_name,
+};
 pub use task::{
     Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
@@ -83,6 +89,7 @@ pub struct Graph {
     pub step_descriptions: Vec<StepDescription>,
     /// What the pipeline returns; see [`crate::run_result`].
     pub result: Option<crate::value::Value>,
+    pub settings: PipelineSettings,
 }
 
 impl Graph {

@@ -132,7 +132,7 @@ impl SubmissionBuilder<'_> {
     /// The schedule or the other user that started the run. The working tree must not replace their
     /// code.
     fn other_owner(&self, context: &RunContext) -> Result<Option<String>, Error> {
-        if let Some(schedule) = &context.schedule {
+        if let Some(schedule) = context.deployment.as_ref().map(|it| &it.pipeline) {
             return Ok(Some(format!("the schedule {schedule}")));
         }
         self.other_user(context)

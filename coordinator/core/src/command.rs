@@ -12,6 +12,7 @@ use dagmar_common::record::ApprovalDecision;
 use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 
+use crate::deployment::PipelineChange;
 use crate::ruleset::Ruleset;
 
 /// One entry of the log: all commands that arrived while the previous entry was being written.
@@ -129,6 +130,11 @@ pub enum Command {
     RevokeMember {
         member: String,
         until: WallTime,
+    },
+    /// Changes the deployed pipeline of this name.
+    Pipeline {
+        name: Arc<str>,
+        change: Box<PipelineChange>,
     },
     /// The command that [`TEST_LEVEL`] adds. It does nothing.
     TestOnly,
@@ -263,6 +269,7 @@ impl Command {
                 Command::PutSchedule { name, definition } => {
                     name.len() + definition.as_ref().map_or(0, Vec::len)
                 }
+                Command::Pipeline { name, change } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),
                 Command::Submit(submit) => submit.estimated_size(),
                 Command::Import(import) => {

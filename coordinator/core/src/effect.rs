@@ -7,6 +7,8 @@ use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, Worke
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 
+use crate::deployment::PipelineRefusal;
+
 /// The replies and effects of one entry. Its buffers are reused from entry to entry.
 #[derive(Debug, Default)]
 pub struct ApplyOutput {
@@ -42,6 +44,8 @@ pub enum Reply {
         number: RunNo,
     },
     Refused(Refusal),
+    /// The number of a pipeline's version, or the id of a backfill.
+    Created(u64),
 }
 
 /// Why a command was rejected. The services map each reason to a stable code and a message.
@@ -78,6 +82,7 @@ pub enum Refusal {
     RequestReused,
     /// Some replica has an older version, which does not know the command.
     UnsupportedByReplicas,
+    Pipeline(PipelineRefusal),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

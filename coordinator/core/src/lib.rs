@@ -2,6 +2,7 @@
 
 mod apply;
 pub mod command;
+pub mod deployment;
 pub mod effect;
 pub mod leader;
 mod placement;

@@ -126,6 +126,7 @@ constants! {
     /// The size of a run's generated sections, and the steps that its graph may have with them.
     28 generated_kib: u32 = (limits::DYNAMIC_SECTIONS_BYTES_MAX >> 10) as u32, baseline 128 << 10;
     29 generated_steps: u32 = limits::PIPELINE_STEPS_MAX as u32, baseline 1_000_000;
+    30 pipeline_history: u32 = limits::PIPELINE_HISTORY_MAX, baseline 100;
 }
 
 impl Ruleset {

@@ -20,8 +20,8 @@ use dagmar_storage::{BLOB_RETENTION, BlobSource};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
+use crate::background::retention;
 use crate::background::tombstones::Tombstone;
-use crate::background::{cron, retention};
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -87,7 +87,7 @@ impl Retention for ClusterBackend {
         for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
             references.tree(listing)?;
         }
-        cron::follow_schedules(&self.live.handle, references)
+        Ok(())
     }
 
     fn has_shared_store(&self) -> bool {

@@ -3,7 +3,6 @@
 pub mod archive_mirror;
 pub(crate) mod archiver;
 pub mod condition_evaluator;
-pub(crate) mod cron;
 pub(crate) mod leader_state;
 pub(crate) mod notifications;
 pub(crate) mod retention;

@@ -36,7 +36,6 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
-use crate::background::cron::{Scheduler, SchedulerContext};
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::RunSinks;
 use crate::grpc::access::AccessGrpc;
@@ -45,7 +44,6 @@ use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::runs::RunGrpc;
-use crate::grpc::schedules::ScheduleGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::quarantine::Quarantine;
@@ -181,13 +179,6 @@ fn run_daemon(
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
     let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
-    let scheduler = SchedulerContext {
-        driver: driver.clone(),
-        runs: runs.clone(),
-        roster: roster.clone(),
-        run_sinks: run_sinks.clone(),
-    };
-    let _scheduler = Scheduler::start(scheduler).map_err(|error| spawn_error(&error))?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
     let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());
@@ -198,12 +189,6 @@ fn run_daemon(
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(ScheduleGrpc::server(
-            coordinator.handle().clone(),
-            runs,
-            destinations.clone(),
-            blobs.clone(),
-        ))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())

@@ -14,7 +14,6 @@ pub(crate) mod leases;
 pub(crate) mod peers;
 pub(crate) mod quotas;
 pub mod runs;
-pub(crate) mod schedules;
 pub(crate) mod streams;
 pub(crate) mod submit_yaml;
 pub(crate) mod watchdog;

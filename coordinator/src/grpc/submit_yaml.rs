@@ -21,7 +21,8 @@ pub fn compile_request(
     submitter: Submitter,
 ) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
-    (context.submitter, context.first_submitter, context.schedule) = (Some(submitter), None, None);
+    (context.submitter, context.first_submitter, context.deployment) =
+        (Some(submitter), None, None);
     if request.run_id.is_empty() {
         // The same for every retry of the request.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));

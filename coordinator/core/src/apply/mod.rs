@@ -1,7 +1,9 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
+mod admission;
 mod decisions;
 mod outcomes;
+mod pipelines;
 mod restore;
 mod retry_step;
 mod runs;
@@ -47,12 +49,15 @@ impl State {
             let reply = self.apply_command(entry, command, &mut units, out);
             out.replies.push(reply);
         }
+        self.settle_pipelines(entry);
         // 4. Fire the timers that are due.
         self.fire_timers(entry, &mut units, out);
         // 5. Work on the agenda with the units that are left, but always with a quarter of all.
         let entry_units = self.ruleset.entry_units;
         let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
         self.run_agendas(entry, remaining, out);
+        self.after_runs_ended(entry, out);
+        self.settle_pipelines(entry);
         // 6. Schedule, once.
         self.schedule(entry, out);
     }
@@ -104,6 +109,7 @@ impl State {
             Command::Decided { run, node, ticket, decision } => {
                 self.on_decided(entry, run, (node, ticket), decision, out)
             }
+            Command::Pipeline { name, change } => self.on_pipeline_change(entry, &name, *change),
             Command::RevokeMember { member, until } => self.on_revoke_member(&member, until),
             Command::PutSchedule { name, definition } => self.on_put_schedule(&name, definition),
         }
@@ -134,7 +140,7 @@ impl State {
     /// Queues the run for turns on the agenda if it has work left.
     pub(crate) fn enqueue_run(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
-        if !run.is_queued && !run.agenda.is_empty() {
+        if !run.is_queued && !run.awaits_admission && !run.agenda.is_empty() {
             run.is_queued = true;
             self.run_queue.push_back(slot);
         }

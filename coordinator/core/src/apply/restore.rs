@@ -63,6 +63,7 @@ impl State {
                 self.timers.remove(index);
             }
         }
+        self.release_from_pipeline(slot);
         self.run_queue.retain(|other| *other != slot);
         self.remove_from_classes(slot);
         self.runs.archive(slot);

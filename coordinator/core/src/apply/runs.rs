@@ -71,7 +71,9 @@ impl State {
     }
 
     pub(super) fn stop(&mut self, slot: u32, stop: StopReason) {
-        self.runs.get_mut(slot).stop = Some(stop);
+        let run = self.runs.get_mut(slot);
+        // A queued run needs its agenda to end.
+        (run.stop, run.awaits_admission) = (Some(stop), false);
         self.sweep(slot);
     }
 

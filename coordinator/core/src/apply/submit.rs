@@ -15,7 +15,6 @@ use crate::state::graph::SharedGraph;
 use crate::state::node::NONE;
 use crate::state::run::{ReadyQueue, RunRow, StoredContext};
 use crate::state::staging::ChunkError;
-use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 use crate::stored;
 
@@ -91,6 +90,10 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |(generation, _)| *generation);
+        let context = StoredContext::decode(&submit.context).map_err(|error| {
+            Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
+        })?;
+        self.check_ticket(&submit.run, &context.fields)?;
         let id = self.free_run_id(&submit, generation)?;
         self.require_staged(&submit.graph, StagedPart::Graph)?;
         self.require_staged(&submit.parameters, StagedPart::Parameters)?;
@@ -104,9 +107,6 @@ impl State {
         let steps = imported.map(|(_, steps)| self.take_payload(steps)).transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
         let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
-        let context = StoredContext::decode(&submit.context).map_err(|error| {
-            Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
-        })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
         let queues = self.build_queues(&graph.tasks, Vec::new(), entry);
@@ -119,16 +119,12 @@ impl State {
         run.imported = steps.map(Arc::new);
         // Attempts of earlier generations have lower fences.
         self.leases.raise_epoch_to(generation);
-        if let Some(limit) = run.graph.graph.time_limit {
-            run.time_limit_timer =
-                self.timers.set(entry.now + limit, TimerEvent::RunTimeLimit { run: number });
-        }
         let slot = self.runs.add(run);
         let started = RunEvent::RunStarted { run: number, index: entry.index };
         out.effects.push(Effect::Event(started));
         let mut turn = self.turn(slot, entry, out);
         turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
-        self.enqueue_run(slot);
+        self.admit_or_queue(slot, entry);
         Ok((id, number))
     }
 
@@ -275,6 +271,7 @@ fn new_run(
         ended_nodes: Default::default(),
         free_frames: Default::default(),
         agenda: Vec::new(),
+        awaits_admission: false,
         is_queued: false,
         is_touched: false,
     }

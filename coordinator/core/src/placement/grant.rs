@@ -96,7 +96,7 @@ impl State {
     pub(crate) fn requeue_run(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get_mut(slot);
         run.is_touched = false;
-        let (number, leases) = (run.number, run.leases);
+        let (number, leases) = (run.number, run.serving_key());
         let may_run = run.is_live() && run.may_start();
         for queue in &mut run.queues {
             let key = (may_run && queue.len > 0).then_some(leases);

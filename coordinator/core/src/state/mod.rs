@@ -31,6 +31,7 @@ use staging::Staging;
 use timer::Timers;
 use worker::{LeaderEpoch, Workers};
 
+use crate::deployment::Deployments;
 use crate::effect::mix_hash;
 use crate::placement::Scheduler;
 use crate::placement::locality::FileHolders;
@@ -60,6 +61,7 @@ pub struct State {
     pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
     /// Schedules by name.
     pub(crate) schedules: BTreeMap<Arc<str>, Arc<[u8]>>,
+    pub(crate) deployments: Deployments,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
     /// Runs with an agenda; the next turn belongs to the first.
@@ -125,6 +127,7 @@ impl State {
             scheduler: Scheduler::default(),
             revocations: BTreeMap::new(),
             schedules: BTreeMap::new(),
+            deployments: Deployments::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),
             touched: Vec::new(),
@@ -185,6 +188,10 @@ impl State {
     /// The schedules: their names and stored definitions.
     pub fn schedules(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<[u8]>)> {
         self.schedules.iter()
+    }
+
+    pub fn deployments(&self) -> &Deployments {
+        &self.deployments
     }
 
     pub fn worker_no(&self, worker: WorkerId) -> Option<WorkerNo> {

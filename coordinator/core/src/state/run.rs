@@ -85,6 +85,8 @@ pub(crate) struct RunRow {
     pub free_frames: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
+    /// Whether the agenda waits until the run's deployed pipeline has a slot for it.
+    pub awaits_admission: bool,
     /// Whether the run is in the state's round-robin queue.
     pub is_queued: bool,
     /// Whether the run is in the state's list of touched runs.
@@ -325,6 +327,12 @@ impl RunRow {
             | self.trials.drop_pages(pages)
             | self.groups.drop_pages(pages)
             | self.ended_nodes.drop_pages(pages)
+    }
+
+    /// The run's place among those that wait for a worker: fewest leases first, backfills last.
+    pub fn serving_key(&self) -> u32 {
+        let deployment = self.context.fields.deployment.as_ref();
+        self.leases | u32::from(deployment.is_some_and(|it| it.backfill.is_some())) << 31
     }
 
     pub fn is_live(&self) -> bool {

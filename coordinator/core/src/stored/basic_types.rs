@@ -62,6 +62,25 @@ macro_rules! numbered {
     };
 }
 
+/// Stores types in the encoding that they have in commands.
+macro_rules! encoded {
+    ($($name:ident),*) => { $(
+        impl Pack for $name {
+            fn pack(&self, writer: &mut Writer<'_>) {
+                let mut bytes = Vec::new();
+                dagmar_common::encoding::encode_into(self, &mut bytes);
+                writer.bytes(&bytes);
+            }
+
+            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+                dagmar_common::encoding::decode(&reader.bytes()?)
+                    .map_err(|_| RestoreError::Malformed(concat!("an invalid ", stringify!($name))))
+            }
+        }
+    )* };
+}
+
+pub(super) use encoded;
 pub(super) use fields;
 pub(super) use numbered;
 

@@ -7,9 +7,10 @@ use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
 
-use super::basic_types::{fields, numbered};
+use super::basic_types::{encoded, fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::command::StagedPart;
+use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::ArchivedRunSummary;
@@ -76,6 +77,8 @@ numbered!(EndReason {
     FailuresAllowed = 22,
     BindError = 23,
 });
+
+encoded!(DeploymentRows, PipelineRefusal);
 
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });
 fields!(LeaderEpoch { number, since });
@@ -218,6 +221,7 @@ fields!(RunRow {
     memory_increases,
     avoidances,
     resident_workers,
+    awaits_admission,
 });
 
 impl Pack for StoredContext {
@@ -599,6 +603,7 @@ impl Pack for Reply {
             Reply::Done => writer.varint(0),
             Reply::Dropped => writer.varint(1),
             Reply::RetryLater => writer.varint(4),
+            Reply::Created(number) => (5_u8, *number).pack(writer),
             Reply::Submitted { run, number } => {
                 writer.varint(2);
                 run.pack(writer);
@@ -616,6 +621,7 @@ impl Pack for Reply {
             0 => Reply::Done,
             1 => Reply::Dropped,
             4 => Reply::RetryLater,
+            5 => Reply::Created(Pack::unpack(reader)?),
             2 => Reply::Submitted { run: Pack::unpack(reader)?, number: Pack::unpack(reader)? },
             3 => Reply::Refused(Pack::unpack(reader)?),
             _ => return Err(RestoreError::Malformed("an unknown reply")),
@@ -636,6 +642,7 @@ impl Pack for Refusal {
             Refusal::RequestReused => writer.varint(7),
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
             Refusal::UnsupportedByReplicas => writer.varint(9),
+            Refusal::Pipeline(refusal) => (11_u8, refusal.clone()).pack(writer),
             Refusal::StepNotRetryable { path, reason } => {
                 (10_u8, (path.clone(), reason.clone())).pack(writer)
             }
@@ -657,6 +664,7 @@ impl Pack for Refusal {
             7 => Refusal::RequestReused,
             8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },
             9 => Refusal::UnsupportedByReplicas,
+            11 => Refusal::Pipeline(Pack::unpack(reader)?),
             10 => {
                 let (path, reason) = Pack::unpack(reader)?;
                 Refusal::StepNotRetryable { path, reason }

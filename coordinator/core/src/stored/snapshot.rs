@@ -9,6 +9,7 @@ use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
+use crate::deployment::Deployments;
 use crate::placement::WaitingRun;
 use crate::state::cow_table::Freeze;
 use crate::state::graph::SharedGraph;
@@ -44,6 +45,7 @@ impl State {
             scheduler: self.scheduler.freeze(),
             revocations: self.revocations.clone(),
             schedules: self.schedules.clone(),
+            deployments: self.deployments.freeze(),
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
             touched: Vec::new(),
@@ -156,6 +158,7 @@ impl Pack for State {
         self.revocations.pack(writer);
         self.schedules.pack(writer);
         self.file_holders.pack(writer);
+        self.deployments.rows.pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -181,6 +184,7 @@ impl Pack for State {
         state.revocations = Pack::unpack(reader)?;
         state.schedules = Pack::unpack(reader)?;
         state.file_holders = Pack::unpack(reader)?;
+        state.deployments = Deployments::from_rows(Pack::unpack(reader)?);
         Ok(state)
     }
 }

@@ -164,7 +164,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.first_submit_time =
         if is_first { Some(record.submitted_at) } else { last.first_submit_time };
     next.first_submitter = last.owner().cloned();
-    next.schedule.clone_from(&last.schedule);
+    next.deployment.clone_from(&last.deployment);
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;
     code_snapshots::inherit(next, record);

@@ -54,7 +54,7 @@ impl State {
             holds!(indexed_slot == Some(&slot), "run {} is not found by its number", run.number);
             run.check().map_err(|violation| format!("run {}: {violation}", run.number))?;
             holds!(
-                run.is_queued != run.agenda.is_empty(),
+                run.is_queued == (!run.agenda.is_empty() && !run.awaits_admission),
                 "run {}: its agenda and the run queue disagree",
                 run.number
             );
@@ -175,7 +175,7 @@ impl State {
             holds!(!run.is_touched, "run {} is touched", run.number);
             let may_run = run.is_live() && run.may_start();
             for queue in &run.queues {
-                let key = (may_run && queue.len > 0).then_some(run.leases);
+                let key = (may_run && queue.len > 0).then_some(run.serving_key());
                 holds!(queue.key == key, "run {}: {:?} is not {key:?}", run.number, queue.key);
                 if let Some(leases) = key {
                     let head = WaitingRun { leases, run: run.number, slot };

@@ -1,0 +1,42 @@
+//! The API for deployed pipelines.
+
+use dagmar_common::error::Error;
+use dagmar_proto::v1;
+
+/// The pipelines that are deployed on a cluster. `proto/dagmar/v1/pipeline.proto` describes each
+/// method.
+pub trait PipelineService: Send + Sync {
+    fn deploy(
+        &self,
+        request: v1::DeployPipelineRequest,
+    ) -> Result<v1::DeployPipelineResponse, Error>;
+
+    /// Returns all pipelines by name.
+    fn list_pipelines(&self) -> Result<Vec<v1::PipelineSummary>, Error>;
+
+    fn pipeline(&self, request: v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error>;
+
+    fn start_pipeline(
+        &self,
+        request: v1::StartPipelineRequest,
+    ) -> Result<v1::StartPipelineResponse, Error>;
+
+    fn pause_pipeline(&self, name: &str, paused: bool) -> Result<v1::PipelineSummary, Error>;
+
+    fn roll_back(
+        &self,
+        request: v1::RollBackPipelineRequest,
+    ) -> Result<v1::RollBackPipelineResponse, Error>;
+
+    fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error>;
+
+    fn create_backfill(
+        &self,
+        request: v1::CreateBackfillRequest,
+    ) -> Result<v1::CreateBackfillResponse, Error>;
+
+    /// Returns the backfills of one pipeline or of all, newest first.
+    fn list_backfills(&self, pipeline: Option<&str>) -> Result<Vec<v1::Backfill>, Error>;
+
+    fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error>;
+}

@@ -1,0 +1,222 @@
+//! Partitions: the hours, days, weeks or months that runs are for.
+//!
+//! A partition is a number, so the state machine orders and counts partitions without a calendar,
+//! and daylight saving can neither skip nor double one. [`Calendar`] converts numbers to times.
+
+use std::ops::RangeInclusive;
+
+use bincode::{Decode, Encode};
+use jiff::civil::{Date, DateTime, date};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned};
+
+use crate::context::Partition;
+use crate::error::{Code, Error, sanitize};
+use crate::graph::Partitioning;
+use crate::schedule::time_zone;
+use crate::time::WallTime;
+
+const EPOCH: Date = date(1970, 1, 1);
+/// The epoch was a Thursday, and weeks start on Monday.
+const DAYS_INTO_FIRST_WEEK: i64 = 3;
+const HOUR_SECONDS: i64 = 3_600;
+const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Period {
+    Hour = 1,
+    Day = 2,
+    Week = 3,
+    Month = 4,
+}
+
+impl Period {
+    pub const ALL: [Period; 4] = [Period::Hour, Period::Day, Period::Week, Period::Month];
+
+    /// The keyword in pipeline files.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Period::Hour => "hour",
+            Period::Day => "day",
+            Period::Week => "week",
+            Period::Month => "month",
+        }
+    }
+}
+
+/// The number of periods since 1970. A date has the same number in every time zone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct PartitionNo(pub i32);
+
+impl PartitionNo {
+    pub fn next(self) -> Self {
+        PartitionNo(self.0.saturating_add(1))
+    }
+
+    pub fn previous(self) -> Self {
+        PartitionNo(self.0.saturating_sub(1))
+    }
+}
+
+/// The partitions of one pipeline.
+#[derive(Clone, Debug)]
+pub struct Calendar<'a> {
+    partitioning: &'a Partitioning,
+    zone: TimeZone,
+    /// The seconds by which the local hours start after those of UTC.
+    hour_shift: i64,
+}
+
+impl<'a> Calendar<'a> {
+    pub fn new(partitioning: &'a Partitioning) -> Result<Self, Error> {
+        let zone = time_zone(&partitioning.time_zone)?;
+        // Fixed at one date, so that all hours are equally long even if the offset changes.
+        let reference = Timestamp::constant(1_767_225_600, 0);
+        let hour_shift = (-i64::from(zone.to_offset(reference).seconds())).rem_euclid(HOUR_SECONDS);
+        Ok(Calendar { partitioning, zone, hour_shift })
+    }
+
+    pub fn partitioning(&self) -> &'a Partitioning {
+        self.partitioning
+    }
+
+    /// The partition in which a time lies.
+    pub fn containing(&self, time: WallTime) -> PartitionNo {
+        self.containing_timestamp(time.to_timestamp())
+    }
+
+    /// The latest partition that has ended at this time.
+    pub fn last_complete(&self, time: WallTime) -> PartitionNo {
+        self.containing(time).previous()
+    }
+
+    /// The key, the start and the end of a partition; None if it is beyond the calendar.
+    pub fn partition(&self, number: PartitionNo) -> Option<Partition> {
+        let (start, end) = (self.start(number)?, self.start(number.next())?);
+        Some(Partition {
+            key: self.key(number),
+            number: number.0,
+            start_time: Some(start.timestamp().into()),
+            end_time: Some(end.timestamp().into()),
+        })
+    }
+
+    /// The first day of a partition, or for an hour its start: `2026-12-01T14:00:00+01:00`.
+    pub fn key(&self, number: PartitionNo) -> String {
+        let key = match self.partitioning.period {
+            Period::Hour => self.start(number).map(|start| rfc3339(&start)),
+            _ => self.first_day(number).map(|day| day.to_string()),
+        };
+        key.unwrap_or_else(|| format!("#{}", number.0))
+    }
+
+    /// The key in a form that suits a run id. A repeated hour has the same one twice.
+    pub fn short_key(&self, number: PartitionNo) -> String {
+        let key = self.key(number);
+        key.split(':').next().unwrap_or_default().replace('#', "")
+    }
+
+    /// The start of a partition in RFC 3339, with the local offset.
+    pub fn start_text(&self, number: PartitionNo) -> Option<String> {
+        self.start(number).map(|start| rfc3339(&start))
+    }
+
+    /// Reads the key of a partition, or another spelling of its start.
+    pub fn parse(&self, text: &str) -> Result<PartitionNo, Error> {
+        let (start, _) = self.parse_interval(text)?;
+        let number = self.containing_timestamp(start);
+        if self.start(number).is_none_or(|it| it.timestamp() != start) {
+            let (name, period) = (&self.partitioning.name, self.partitioning.period.as_str());
+            let message = format!("{} is not the start of its {period}", sanitize(text));
+            return Err(Error::new(Code::Usage, message)
+                .with_help(format!("-p {name}={}", self.key(number))));
+        }
+        self.check_exists(number)
+    }
+
+    /// Reads `FROM..TO`, or one date or time, as the partitions that it touches.
+    pub fn parse_range(&self, text: &str) -> Result<RangeInclusive<PartitionNo>, Error> {
+        let (from, to) = text.split_once("..").unwrap_or((text, text));
+        let first = self.containing_timestamp(self.parse_interval(from)?.0);
+        let last = self.containing_timestamp(self.parse_interval(to)?.1);
+        if last < first {
+            return Err(Error::new(
+                Code::Usage,
+                format!("{} ends before it starts", sanitize(text)),
+            )
+            .with_help(format!("{to}..{from}")));
+        }
+        Ok(self.check_exists(first)?..=self.check_exists(last)?)
+    }
+
+    fn check_exists(&self, number: PartitionNo) -> Result<PartitionNo, Error> {
+        let (key, first) = (self.key(number), self.partitioning.first);
+        if number < first {
+            let message = format!("{key} is before the first partition, {}", self.key(first));
+            return Err(Error::new(Code::Usage, message)
+                .with_help("choose a later one, or move `from` of the pipeline's `partition`"));
+        }
+        match self.partition(number) {
+            Some(_) => Ok(number),
+            None => Err(Error::new(Code::Usage, format!("partition {key} is out of range"))),
+        }
+    }
+
+    /// The first and the last second of a month, a day, or an instant.
+    fn parse_interval(&self, text: &str) -> Result<(Timestamp, Timestamp), Error> {
+        let midnight = |day: Date| Some(day.to_zoned(self.zone.clone()).ok()?.timestamp());
+        let days = |first: Date, last: Date| {
+            let end = midnight(last.tomorrow().ok()?)?.as_second();
+            Some((midnight(first)?, Timestamp::from_second(end - 1).ok()?))
+        };
+        let local = || self.zone.to_zoned(text.parse::<DateTime>().ok()?).ok();
+        let interval = match text.len() {
+            7 => {
+                format!("{text}-01").parse().ok().and_then(|it: Date| days(it, it.last_of_month()))
+            }
+            10 => text.parse().ok().and_then(|day| days(day, day)),
+            _ => text.parse().ok().or_else(|| Some(local()?.timestamp())).map(|at| (at, at)),
+        };
+        interval.ok_or_else(|| {
+            let Partitioning { name, first, .. } = self.partitioning;
+            Error::new(Code::Usage, format!("invalid {name} \"{}\"", sanitize(text)))
+                .with_help(format!("write it like {}", self.key(*first)))
+        })
+    }
+
+    fn containing_timestamp(&self, time: Timestamp) -> PartitionNo {
+        let day = self.zone.to_datetime(time).date();
+        let days = day.duration_since(EPOCH).as_secs().div_euclid(DAY_SECONDS);
+        let number = match self.partitioning.period {
+            Period::Hour => (time.as_second() - self.hour_shift).div_euclid(HOUR_SECONDS),
+            Period::Day => days,
+            Period::Week => (days + DAYS_INTO_FIRST_WEEK).div_euclid(7),
+            Period::Month => i64::from(day.year() - EPOCH.year()) * 12 + i64::from(day.month()) - 1,
+        };
+        // The calendar has fewer than 10^8 hours on either side of the epoch.
+        PartitionNo(number as i32)
+    }
+
+    fn first_day(&self, number: PartitionNo) -> Option<Date> {
+        let (number, span) = (i64::from(number.0), jiff::Span::new());
+        let since_epoch = match self.partitioning.period {
+            Period::Hour => return None,
+            Period::Day => span.try_days(number),
+            Period::Week => span.try_days(7 * number - DAYS_INTO_FIRST_WEEK),
+            Period::Month => span.try_months(number),
+        };
+        EPOCH.checked_add(since_epoch.ok()?).ok()
+    }
+
+    fn start(&self, number: PartitionNo) -> Option<Zoned> {
+        if self.partitioning.period != Period::Hour {
+            return self.first_day(number)?.to_zoned(self.zone.clone()).ok();
+        }
+        let second = i64::from(number.0) * HOUR_SECONDS + self.hour_shift;
+        Some(Timestamp::from_second(second).ok()?.to_zoned(self.zone.clone()))
+    }
+}
+
+fn rfc3339(time: &Zoned) -> String {
+    time.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+}

@@ -1,0 +1,182 @@
+//! The runs of deployed pipelines: their tickets, their admission, and what their end triggers.
+
+use std::sync::Arc;
+
+use dagmar_common::context::{RunContext, TriggerKind};
+use dagmar_common::ids::{ClusterId, RunId, RunNo};
+use dagmar_common::partition::PartitionNo;
+use dagmar_common::record::RunStatus;
+
+use crate::deployment::{
+    AdmittedRun, PipelineRefusal, PipelineRun, TriggerEvent, UnassignedSuccess,
+};
+use crate::effect::{ApplyOutput, Effect, Refusal, RunEvent};
+use crate::rules::EntryContext;
+use crate::state::run::RunRow;
+use crate::state::timer::TimerEvent;
+use crate::state::{RunLocation, State};
+
+impl State {
+    /// Refuses a submission with a ticket unless that due run may start now.
+    pub(super) fn check_ticket(
+        &mut self,
+        run: &RunId,
+        context: &RunContext,
+    ) -> Result<(), Refusal> {
+        let Some(deployment) = &context.deployment else { return Ok(()) };
+        let Some(ticket) = deployment.ticket else { return Ok(()) };
+        let pipeline = self.deployments.get(&deployment.pipeline);
+        let is_due = pipeline.is_some_and(|pipeline| {
+            pipeline.current == deployment.version
+                && pipeline.startable().any(|due| due.ticket == ticket)
+        });
+        if is_due && !self.drop_if_fulfilled(run, context, ticket) {
+            return Ok(());
+        }
+        Err(Refusal::Pipeline(PipelineRefusal::NotDue))
+    }
+
+    /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
+    /// ended after the backup from which this state was restored.
+    fn drop_if_fulfilled(&mut self, id: &RunId, context: &RunContext, ticket: u64) -> bool {
+        let Some(deployment) = &context.deployment else { return false };
+        let (status, submitted) = match self.runs.by_id.get(id) {
+            None => return false,
+            Some(RunLocation::Live(slot)) => (RunStatus::Running, self.runs.get(*slot).submitted),
+            Some(RunLocation::Archived(index)) => {
+                let summary = self.runs.summaries.get(*index);
+                (summary.status, summary.submitted)
+            }
+        };
+        let is_restored = self.cluster != ClusterId::default();
+        let dropped = self.deployments.change(&deployment.pipeline, |pipeline, _| {
+            match context.partition.as_ref().map(|partition| PartitionNo(partition.number)) {
+                None if deployment.trigger() == TriggerKind::Schedule => {}
+                Some(number)
+                    if is_restored
+                        && status != RunStatus::Running
+                        && submitted >= pipeline.created
+                        && pipeline.latest_run(number).is_none() =>
+                {
+                    let run = PipelineRun { id: id.clone(), status, version: 0, submitted };
+                    pipeline.partitions.entry(number).or_default().latest = Some(run);
+                }
+                _ => return false,
+            }
+            pipeline.drop_due(Some(status), |due| due.ticket == ticket);
+            true
+        });
+        dropped.unwrap_or(false)
+    }
+
+    /// Lets a new run start, or queues it behind the other runs of its deployed pipeline.
+    pub(super) fn admit_or_queue(&mut self, slot: u32, entry: EntryContext) {
+        let run = self.runs.get(slot);
+        let context = &run.context.fields;
+        let is_queued = context.deployment.as_ref().and_then(|deployment| {
+            self.deployments.change(&deployment.pipeline, |pipeline, _| {
+                let due = deployment.ticket.and_then(|ticket| pipeline.take_due(ticket));
+                // The retry of an old run may number its partition by another period.
+                let version = pipeline.versions.get(&deployment.version);
+                let is_same_period =
+                    version.is_none_or(|it| it.period == pipeline.settings.period());
+                let partition = context.partition.as_ref().filter(|_| is_same_period);
+                let admitted = AdmittedRun {
+                    id: run.id.clone(),
+                    partition: partition.map(|partition| PartitionNo(partition.number)),
+                    backfill: due.as_ref().and_then(|due| due.backfill),
+                    is_mocked: context.is_mocked(),
+                    sees_whole_partition: partition
+                        .is_some_and(|it| it.end_time <= Some(entry.wall)),
+                };
+                pipeline.record(&admitted, pipeline_run(run));
+                let runs = if due.is_some() { &mut pipeline.active } else { &mut pipeline.queued };
+                runs.insert(run.number, admitted);
+                due.is_none()
+            })
+        });
+        if is_queued == Some(true) {
+            self.runs.get_mut(slot).awaits_admission = true;
+        } else {
+            self.admit(slot, entry);
+        }
+    }
+
+    /// Lets a run work on its agenda. Its time limit counts from here.
+    fn admit(&mut self, slot: u32, entry: EntryContext) {
+        let run = self.runs.get_mut(slot);
+        run.awaits_admission = false;
+        if let Some(limit) = run.graph.graph.time_limit.filter(|_| run.is_live()) {
+            let event = TimerEvent::RunTimeLimit { run: run.number };
+            run.time_limit_timer = self.timers.set(entry.now + limit, event);
+        }
+        self.enqueue_run(slot);
+    }
+
+    /// Admits runs and advances backfills in the pipelines that have changed.
+    pub(super) fn settle_pipelines(&mut self, entry: EntryContext) {
+        let kept = self.ruleset.pipeline_history as usize;
+        for name in std::mem::take(&mut self.deployments.rows.unsettled) {
+            let admitted = self.deployments.change(&name, |pipeline, last_ticket| {
+                pipeline.advance_backfills(last_ticket, kept);
+                pipeline.admit_queued()
+            });
+            for run in admitted.unwrap_or_default() {
+                if let Some(slot) = self.runs.slot(run) {
+                    self.admit(slot, entry);
+                }
+            }
+        }
+        self.deployments.rows.unsettled.clear();
+    }
+
+    /// Handles the runs that have ended in this entry.
+    pub(super) fn after_runs_ended(&mut self, _entry: EntryContext, out: &mut ApplyOutput) {
+        let ended = out.effects.iter().filter_map(|effect| match effect {
+            Effect::Event(RunEvent::RunEnded { run, .. }) => Some(*run),
+            _ => None,
+        });
+        for run in ended.collect::<Vec<RunNo>>() {
+            if let Some(slot) = self.runs.slot(run) {
+                self.release_from_pipeline(slot);
+            }
+        }
+    }
+
+    /// Records the result of a run in its deployed pipeline, and triggers those downstream.
+    pub(super) fn release_from_pipeline(&mut self, slot: u32) {
+        let run = self.runs.get(slot);
+        let context = &run.context.fields;
+        let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else { return };
+        let released = self.deployments.change(name, |pipeline, _| {
+            let admitted = pipeline.release(run.number, run.status)?;
+            pipeline.record(&admitted, pipeline_run(run));
+            Some(admitted)
+        });
+        let Some(admitted) = released.flatten() else { return };
+        if run.status != RunStatus::Succeeded || admitted.is_mocked {
+            return;
+        }
+        let first_start = context.first_submit_time.filter(|_| run.generation > 0);
+        let time = context.scheduled_time.or(first_start).unwrap_or(run.submitted);
+        let downstream: Vec<Arc<str>> = self.deployments.downstream(name).cloned().collect();
+        for downstream in downstream {
+            self.deployments.change(&downstream, |pipeline, last_ticket| {
+                let (upstream, run) = (name.clone(), run.id.clone());
+                if pipeline.settings.partition.is_some() && context.partition.is_none() {
+                    *last_ticket += 1;
+                    let id = *last_ticket;
+                    pipeline.unassigned.push(UnassignedSuccess { id, upstream, run, time });
+                } else {
+                    let event = TriggerEvent::Success { upstream, run };
+                    pipeline.on_event(event, admitted.partition, last_ticket);
+                }
+            });
+        }
+    }
+}
+
+fn pipeline_run(run: &RunRow) -> PipelineRun {
+    let version = run.context.fields.deployment.as_ref().map_or(0, |it| it.version);
+    PipelineRun { id: run.id.clone(), status: run.status, version, submitted: run.submitted }
+}

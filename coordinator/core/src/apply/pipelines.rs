@@ -1,0 +1,230 @@
+//! Commands for deployed pipelines: versions, pauses, scheduled times and backfills.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::PipelineSettings;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::RunStatus;
+
+use crate::deployment::{
+    Activation, Backfill, BackfillPlan, BackfillState, DeployedPipeline, Deployments, NewVersion,
+    PipelineChange, PipelineRefusal, PipelineVersion, ScheduleTick, TriggerEvent,
+};
+use crate::effect::{Refusal, Reply};
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::run::StopReason;
+
+impl State {
+    pub(super) fn on_pipeline_change(
+        &mut self,
+        entry: EntryContext,
+        name: &Arc<str>,
+        change: PipelineChange,
+    ) -> Reply {
+        let request = change.request();
+        let apply = |state: &mut State| {
+            let reply = state.change_pipeline(entry, name, change);
+            reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
+        };
+        match request {
+            Some(request) => self.deduplicated(entry, request, Digest::of(name.as_bytes()), apply),
+            None => apply(self),
+        }
+    }
+
+    fn change_pipeline(
+        &mut self,
+        entry: EntryContext,
+        name: &Arc<str>,
+        change: PipelineChange,
+    ) -> Result<Reply, PipelineRefusal> {
+        let changed = match change {
+            PipelineChange::Activate(activation) => return self.activate(entry, name, activation),
+            PipelineChange::CreateBackfill { plan, .. } => {
+                return self.create_backfill(entry, name, plan);
+            }
+            PipelineChange::UpdateBackfill { id, state } => {
+                return self.update_backfill(name, id, state);
+            }
+            PipelineChange::Tick(tick) => return Ok(self.on_tick(name, tick)),
+            PipelineChange::Remove => self.deployments.remove(name).map(|pipeline| {
+                pipeline.queued.keys().for_each(|run| self.cancel_number(*run, "pipeline removed"));
+            }),
+            PipelineChange::Pause { by } => self.deployments.change(name, |pipeline, _| {
+                if by.is_none() && pipeline.paused_by.is_some() {
+                    pipeline.resumed_at = entry.wall;
+                }
+                pipeline.paused_by = by;
+            }),
+            PipelineChange::Assign { success, partition } => {
+                self.deployments.change(name, |pipeline, last_ticket| {
+                    let found = pipeline.unassigned.iter().position(|it| it.id == success);
+                    let Some(success) = found.map(|it| pipeline.unassigned.remove(it)) else {
+                        return;
+                    };
+                    let event =
+                        TriggerEvent::Success { upstream: success.upstream, run: success.run };
+                    pipeline.on_event(event, Some(partition), last_ticket);
+                })
+            }
+            PipelineChange::Abandon { ticket } => self.deployments.change(name, |pipeline, _| {
+                pipeline.drop_due(Some(RunStatus::Failed), |due| due.ticket == ticket);
+            }),
+        };
+        changed.map(|()| Reply::Done).ok_or(PipelineRefusal::NotFound)
+    }
+
+    fn activate(
+        &mut self,
+        entry: EntryContext,
+        name: &Arc<str>,
+        activation: Activation,
+    ) -> Result<Reply, PipelineRefusal> {
+        self.deployments.check_activation(name, &activation)?;
+        let new = || Arc::new(DeployedPipeline { created: entry.wall, ..Default::default() });
+        self.deployments.rows.pipelines.entry(name.clone()).or_insert_with(new);
+        let kept = self.ruleset.pipeline_history as usize;
+        let number = self.deployments.change(name, |pipeline, _| {
+            let Activation { version, description, settings, children, next_time, .. } = activation;
+            pipeline.current = match version {
+                NewVersion::RolledBack(number) => number,
+                NewVersion::Deployed(version) => {
+                    let number = pipeline.versions.keys().next_back().map_or(1, |last| last + 1);
+                    let (created, period) = (entry.wall, settings.period());
+                    let version = PipelineVersion { number, created, period, ..version };
+                    pipeline.versions.insert(number, version);
+                    while pipeline.versions.len() > kept {
+                        pipeline.versions.pop_first();
+                    }
+                    number
+                }
+            };
+            if !has_same_times(&pipeline.settings, &settings) {
+                (pipeline.next_time, pipeline.handled_until) = (next_time, entry.wall);
+            }
+            if settings.period().is_some_and(|period| Some(period) != pipeline.period) {
+                pipeline.period = settings.period();
+                pipeline.partitions.clear();
+            }
+            let is_upstream = |name: &String| settings.triggers.success.contains(name);
+            pipeline.successes.retain(|name, _| is_upstream(name));
+            pipeline
+                .unassigned
+                .retain(|it| is_upstream(&it.upstream) && settings.partition.is_some());
+            (pipeline.description, pipeline.children) = (description, children);
+            pipeline.settings = settings;
+            pipeline.current
+        });
+        Ok(Reply::Created(number.unwrap_or_default().into()))
+    }
+
+    fn on_tick(&mut self, name: &str, tick: ScheduleTick) -> Reply {
+        let seen = Some((tick.version, tick.previous_next_time));
+        if self.deployments.get(name).map(|it| (it.current, it.next_time)) != seen {
+            return Reply::Dropped;
+        }
+        self.deployments.change(name, |pipeline, last_ticket| {
+            for (time, partition) in tick.times {
+                pipeline.on_event(TriggerEvent::Time(time), partition, last_ticket);
+            }
+            (pipeline.next_time, pipeline.handled_until) = (tick.next_time, tick.until);
+        });
+        Reply::Done
+    }
+
+    fn create_backfill(
+        &mut self,
+        entry: EntryContext,
+        name: &str,
+        plan: BackfillPlan,
+    ) -> Result<Reply, PipelineRefusal> {
+        let pipeline = self.deployments.get(name).ok_or(PipelineRefusal::NotFound)?;
+        let period = pipeline.versions.get(&plan.version).and_then(|version| version.period);
+        if period.is_none() || period != pipeline.settings.period() {
+            return Err(PipelineRefusal::ConcurrentChange);
+        }
+        self.deployments.rows.last_backfill += 1;
+        let id = self.deployments.rows.last_backfill;
+        self.deployments.change(name, |pipeline, _| {
+            pipeline.backfills.insert(id, Backfill::new(id, plan, entry.wall));
+        });
+        Ok(Reply::Created(id))
+    }
+
+    fn update_backfill(
+        &mut self,
+        name: &str,
+        id: u64,
+        state: BackfillState,
+    ) -> Result<Reply, PipelineRefusal> {
+        let backfill = self.deployments.get(name).and_then(|it| it.backfills.get(&id));
+        let old = backfill.ok_or(PipelineRefusal::NoSuchBackfill(id))?.state;
+        if old.has_ended() && old != state {
+            return Err(PipelineRefusal::BackfillEnded(id));
+        }
+        let stopped = self.deployments.change(name, |pipeline, _| {
+            pipeline.backfills.entry(id).and_modify(|backfill| backfill.state = state);
+            if !state.has_ended() {
+                return Vec::new();
+            }
+            pipeline.drop_due(None, |due| due.backfill == Some(id));
+            pipeline.active_runs_of_backfill(id).collect()
+        });
+        for run in stopped.unwrap_or_default() {
+            self.cancel_number(run, &format!("backfill {id} cancelled"));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Cancels a run on behalf of the state machine, unless it is stopping already.
+    pub(crate) fn cancel_number(&mut self, run: dagmar_common::ids::RunNo, reason: &str) {
+        let Some(slot) = self.runs.slot(run) else { return };
+        let row = self.runs.get(slot);
+        if row.is_live() && row.stop.is_none() {
+            self.stop(slot, StopReason::Cancelled { reason: reason.into() });
+        }
+    }
+}
+
+impl Deployments {
+    /// Checks whether a version can become current.
+    pub fn check_activation(&self, name: &str, new: &Activation) -> Result<(), PipelineRefusal> {
+        let (old, settings) = (self.get(name), &new.settings);
+        if old.map(|pipeline| pipeline.current) != new.replaces {
+            return Err(PipelineRefusal::ConcurrentChange);
+        }
+        if let NewVersion::RolledBack(number) = new.version
+            && old.is_none_or(|pipeline| !pipeline.versions.contains_key(&number))
+        {
+            return Err(PipelineRefusal::NoSuchVersion(number));
+        }
+        if let Some(cycle) = self.find_cycle(name, &settings.triggers.success, &new.children) {
+            return Err(PipelineRefusal::Cycle(cycle));
+        }
+        if old.is_some_and(|old| old.settings.period() != settings.period() && old.is_busy()) {
+            return Err(PipelineRefusal::PeriodInUse);
+        }
+        let differs = |other: &str| {
+            let period = self.get(other).and_then(|other| other.settings.period());
+            period.zip(settings.period()).is_some_and(|(a, b)| a != b)
+        };
+        let upstream = settings.triggers.success.iter().map(|upstream| (upstream.as_str(), name));
+        let mut edges = (upstream.filter(|(upstream, _)| differs(upstream)))
+            .chain(self.downstream(name).filter(|it| differs(it)).map(|it| (name, &**it)));
+        edges.next().map_or(Ok(()), |(upstream, downstream)| {
+            let (upstream, downstream) = (upstream.to_owned(), downstream.to_owned());
+            Err(PipelineRefusal::PeriodMismatch { upstream, downstream })
+        })
+    }
+}
+
+/// Whether two versions have the same scheduled times.
+fn has_same_times(a: &PipelineSettings, b: &PipelineSettings) -> bool {
+    fn times(settings: &PipelineSettings) -> Option<(&String, Option<&String>)> {
+        let schedule = settings.triggers.schedule.as_ref()?;
+        let default_zone = settings.partition.as_ref().map(|partition| &partition.time_zone);
+        Some((&schedule.cron, schedule.time_zone.as_ref().or(default_zone)))
+    }
+    times(a) == times(b)
+}

@@ -1,0 +1,364 @@
+//! One deployed pipeline: which events make a run due, and which run may start.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bincode::{Decode, Encode};
+use dagmar_common::context::TriggerKind;
+use dagmar_common::graph::PipelineSettings;
+use dagmar_common::ids::{Digest, RunId, RunNo};
+use dagmar_common::partition::{PartitionNo, Period};
+use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
+
+use super::{Backfill, BackfillState};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DeployedPipeline {
+    pub created: WallTime,
+    /// By number. Never empty.
+    pub versions: BTreeMap<u32, PipelineVersion>,
+    /// The number of the current version, from which the next three fields come.
+    pub current: u32,
+    pub description: String,
+    pub settings: PipelineSettings,
+    pub children: Vec<String>,
+    pub paused_by: Option<String>,
+    /// Times before this one were not missed, but skipped by a pause.
+    pub resumed_at: WallTime,
+    /// The first scheduled time that has not been handled.
+    pub next_time: Option<WallTime>,
+    /// The leader's clock when it last handled the schedule.
+    pub handled_until: WallTime,
+    /// The period by which `partitions` is numbered. It outlasts versions without partitions.
+    pub period: Option<Period>,
+    pub partitions: BTreeMap<PartitionNo, PartitionRow>,
+    /// Without partitions: the upstream runs that have succeeded since the last trigger.
+    pub successes: BTreeMap<String, RunId>,
+    pub unassigned: Vec<UnassignedSuccess>,
+    /// In the order in which they became due.
+    pub due: VecDeque<DueRun>,
+    pub backfills: BTreeMap<u64, Backfill>,
+    pub last_run: Option<PipelineRun>,
+    /// The runs that have been admitted and have not ended.
+    pub(crate) active: BTreeMap<RunNo, AdmittedRun>,
+    /// Runs that exist and wait for admission. They go before all due runs.
+    pub(crate) queued: BTreeMap<RunNo, AdmittedRun>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PipelineVersion {
+    pub number: u32,
+    /// The blob with the submission from which runs start.
+    pub template: Digest,
+    pub period: Option<Period>,
+    pub created: WallTime,
+    /// A name and a role.
+    pub author: (String, String),
+    pub commit: String,
+    pub is_dirty: bool,
+    pub project: String,
+    pub file: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PipelineRun {
+    pub id: RunId,
+    pub status: RunStatus,
+    pub version: u32,
+    pub submitted: WallTime,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PartitionRow {
+    pub met: MetConditions,
+    /// Whether the conditions under `on` have had their one run, or no longer need it.
+    pub is_triggered: bool,
+    pub latest: Option<PipelineRun>,
+}
+
+/// The conditions under `on` that hold, each with the event that fulfilled it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MetConditions {
+    pub scheduled_time: Option<WallTime>,
+    pub successes: BTreeMap<String, RunId>,
+    pub object: Option<String>,
+}
+
+/// A condition under `on`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition<'a> {
+    Schedule,
+    Success(&'a str),
+    Objects,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TriggerEvent {
+    Time(WallTime),
+    Success { upstream: String, run: RunId },
+    Object(String),
+}
+
+/// The success of a pipeline without partitions, for a pipeline with them. Only a calendar can tell
+/// which partition was the last complete one at `time`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct UnassignedSuccess {
+    pub id: u64,
+    pub upstream: String,
+    pub run: RunId,
+    pub time: WallTime,
+}
+
+/// A run that the leader has yet to submit.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DueRun {
+    pub ticket: u64,
+    /// A [`TriggerKind`].
+    pub trigger: i32,
+    pub partition: Option<PartitionNo>,
+    pub met: MetConditions,
+    pub backfill: Option<u64>,
+}
+
+/// What admission knows about a run.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct AdmittedRun {
+    pub id: RunId,
+    pub partition: Option<PartitionNo>,
+    pub backfill: Option<u64>,
+    pub is_mocked: bool,
+    /// Whether its partition had ended when it was submitted.
+    pub sees_whole_partition: bool,
+}
+
+impl MetConditions {
+    fn add(&mut self, event: TriggerEvent) -> TriggerKind {
+        match event {
+            TriggerEvent::Time(time) => {
+                self.scheduled_time.get_or_insert(time);
+                TriggerKind::Schedule
+            }
+            TriggerEvent::Success { upstream, run } => {
+                self.successes.insert(upstream, run);
+                TriggerKind::Success
+            }
+            TriggerEvent::Object(url) => {
+                self.object.get_or_insert(url);
+                TriggerKind::Object
+            }
+        }
+    }
+
+    /// The conditions of a pipeline that do not hold.
+    pub fn unmet<'a>(&self, settings: &'a PipelineSettings) -> Vec<Condition<'a>> {
+        let triggers = &settings.triggers;
+        let schedule = triggers.schedule.is_some() && self.scheduled_time.is_none();
+        let objects = triggers.objects.is_some() && self.object.is_none();
+        let upstream = triggers.success.iter().filter(|name| !self.successes.contains_key(*name));
+        (schedule.then_some(Condition::Schedule).into_iter())
+            .chain(upstream.map(|name| Condition::Success(name)))
+            .chain(objects.then_some(Condition::Objects))
+            .collect()
+    }
+}
+
+impl DeployedPipeline {
+    pub fn current_version(&self) -> &PipelineVersion {
+        &self.versions[&self.current]
+    }
+
+    pub fn latest_run(&self, partition: PartitionNo) -> Option<&PipelineRun> {
+        self.partitions.get(&partition)?.latest.as_ref()
+    }
+
+    /// The runs that have been admitted and have not ended, oldest first.
+    pub fn active_runs(&self) -> impl ExactSizeIterator<Item = &RunId> {
+        self.active.values().map(|run| &run.id)
+    }
+
+    /// The runs that exist and wait for admission, oldest first.
+    pub fn queued_runs(&self) -> impl ExactSizeIterator<Item = &RunId> {
+        self.queued.values().map(|run| &run.id)
+    }
+
+    pub fn active_runs_of_backfill(&self, id: u64) -> impl Iterator<Item = RunNo> {
+        self.active.iter().filter(move |(_, run)| run.backfill == Some(id)).map(|(run, _)| *run)
+    }
+
+    /// Whether runs or backfills depend on the numbering of the partitions.
+    pub(crate) fn is_busy(&self) -> bool {
+        !(self.active.is_empty() && self.queued.is_empty() && self.due.is_empty())
+            || self.backfills.values().any(|backfill| !backfill.state.has_ended())
+    }
+
+    /// Records an event, and makes a run due if that was the last missing condition. With
+    /// partitions, `partition` is the one for which the event counts.
+    pub(crate) fn on_event(
+        &mut self,
+        event: TriggerEvent,
+        partition: Option<PartitionNo>,
+        last_ticket: &mut u64,
+    ) {
+        let fired = match (&self.settings.partition, partition) {
+            (None, _) => self.fire_without_partition(event),
+            (Some(partitioning), Some(number)) if number >= partitioning.first => {
+                self.fire_for_partition(event, number)
+            }
+            (Some(_), _) => None,
+        };
+        if let Some((trigger, met)) = fired {
+            *last_ticket += 1;
+            let partition = partition.filter(|_| self.settings.partition.is_some());
+            let (ticket, trigger) = (*last_ticket, trigger.into());
+            self.due.push_back(DueRun { ticket, trigger, partition, met, backfill: None });
+        }
+    }
+
+    fn fire_without_partition(
+        &mut self,
+        event: TriggerEvent,
+    ) -> Option<(TriggerKind, MetConditions)> {
+        let mut met = MetConditions::default();
+        let trigger = met.add(event);
+        if trigger == TriggerKind::Success {
+            self.successes.append(&mut met.successes);
+            let upstream = &self.settings.triggers.success;
+            if !upstream.iter().all(|name| self.successes.contains_key(name)) {
+                return None;
+            }
+            met.successes = std::mem::take(&mut self.successes);
+        }
+        Some((trigger, met))
+    }
+
+    fn fire_for_partition(
+        &mut self,
+        event: TriggerEvent,
+        number: PartitionNo,
+    ) -> Option<(TriggerKind, MetConditions)> {
+        let row = self.partitions.entry(number).or_default();
+        if row.is_triggered {
+            return None;
+        }
+        let trigger = row.met.add(event);
+        row.is_triggered = row.met.unmet(&self.settings).is_empty();
+        row.is_triggered.then(|| (trigger, std::mem::take(&mut row.met)))
+    }
+
+    /// The due runs that may start now, in order: backfills yield to all others. A partition has one
+    /// active run at a time.
+    pub(crate) fn startable(&self) -> impl Iterator<Item = &DueRun> {
+        let free = if self.paused_by.is_some() { 0 } else { self.free_slots() };
+        let is_running = |id| self.backfills[&id].state == BackfillState::Running;
+        let triggered = self.due.iter().filter(|due| due.backfill.is_none());
+        let backfilled = self.due.iter().filter(move |due| due.backfill.is_some_and(is_running));
+        let mut busy = self.active_partitions();
+        (triggered.chain(backfilled))
+            .filter(move |due| due.partition.is_none_or(|partition| busy.insert(partition)))
+            .take(free)
+    }
+
+    /// Admits the queued runs that may start, and returns them.
+    pub(crate) fn admit_queued(&mut self) -> Vec<RunNo> {
+        if self.queued.is_empty() {
+            return Vec::new();
+        }
+        let mut busy = self.active_partitions();
+        let admitted: Vec<RunNo> = (self.queued.iter())
+            .filter(|(_, run)| run.partition.is_none_or(|partition| busy.insert(partition)))
+            .map(|(number, _)| *number)
+            .take(self.free_slots())
+            .collect();
+        for number in &admitted {
+            self.active.extend(self.queued.remove_entry(number));
+        }
+        admitted
+    }
+
+    fn free_slots(&self) -> usize {
+        let limit = self.settings.max_runs.map_or(usize::MAX, |limit| limit as usize);
+        limit.saturating_sub(self.active.len())
+    }
+
+    fn active_partitions(&self) -> BTreeSet<PartitionNo> {
+        self.active.values().filter_map(|run| run.partition).collect()
+    }
+
+    /// Makes the next partitions of the backfills due, and forgets old ended backfills.
+    pub(crate) fn advance_backfills(&mut self, last_ticket: &mut u64, kept: usize) {
+        let latest = |number| self.partitions.get(&number).and_then(|row| row.latest.as_ref());
+        for backfill in self.backfills.values_mut() {
+            while let Some(partition) = backfill.open_next(latest) {
+                *last_ticket += 1;
+                self.due.push_back(DueRun {
+                    ticket: *last_ticket,
+                    trigger: TriggerKind::Backfill.into(),
+                    partition: Some(partition),
+                    met: MetConditions::default(),
+                    backfill: Some(backfill.id),
+                });
+            }
+        }
+        let is_closed = |it: &Backfill| it.state.has_ended() && it.open == 0;
+        let mut excess = self.backfills.values().filter(|it| is_closed(it)).count();
+        self.backfills.retain(|_, backfill| {
+            let is_dropped = excess > kept && is_closed(backfill);
+            excess -= usize::from(is_dropped);
+            !is_dropped
+        });
+    }
+
+    pub(crate) fn take_due(&mut self, ticket: u64) -> Option<DueRun> {
+        self.due.remove(self.due.iter().position(|due| due.ticket == ticket)?)
+    }
+
+    /// Drops due runs. For their backfills they count as ended with `status`, or as skipped.
+    pub(crate) fn drop_due(
+        &mut self,
+        status: Option<RunStatus>,
+        is_dropped: impl Fn(&DueRun) -> bool,
+    ) {
+        for id in self.due.iter().filter(|due| is_dropped(due)).filter_map(|due| due.backfill) {
+            self.backfills.entry(id).and_modify(|backfill| backfill.close(status));
+        }
+        self.due.retain(|due| !is_dropped(due));
+    }
+
+    /// Records the state of a run as that of the pipeline and of its partition.
+    pub(crate) fn record(&mut self, admitted: &AdmittedRun, run: PipelineRun) {
+        let is_new = run.status == RunStatus::Running;
+        let replaces =
+            |old: &Option<PipelineRun>| is_new || old.as_ref().is_none_or(|old| old.id == run.id);
+        if replaces(&self.last_run) {
+            self.last_run = Some(run.clone());
+        }
+        let Some(number) = admitted.partition.filter(|_| !admitted.is_mocked) else { return };
+        let is_complete = run.status == RunStatus::Succeeded && admitted.sees_whole_partition;
+        let row = self.partitions.entry(number).or_default();
+        if is_complete {
+            (row.is_triggered, row.met) = (true, MetConditions::default());
+        }
+        // A queued run that was cancelled must not hide the result of the one before it.
+        let is_cancelled = row.latest.as_ref().is_some_and(|it| it.status == RunStatus::Cancelled);
+        if replaces(&row.latest) || is_cancelled {
+            row.latest = Some(run.clone());
+        }
+        let unwanted: Vec<u64> = (self.backfills.values())
+            .filter(|backfill| !backfill.plan.filter.selects(Some(&run)))
+            .map(|backfill| backfill.id)
+            .collect();
+        self.drop_due(None, |due| {
+            due.partition == Some(number)
+                && due.backfill.map_or(is_complete, |id| unwanted.contains(&id))
+        });
+    }
+
+    /// Releases the slot of a run that has ended. None if the run is not of this pipeline.
+    pub(crate) fn release(&mut self, number: RunNo, status: RunStatus) -> Option<AdmittedRun> {
+        let run = self.active.remove(&number).or_else(|| self.queued.remove(&number))?;
+        if let Some(backfill) = run.backfill.and_then(|id| self.backfills.get_mut(&id)) {
+            backfill.close(Some(status));
+        }
+        Some(run)
+    }
+}

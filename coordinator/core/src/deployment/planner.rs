@@ -1,0 +1,197 @@
+//! The leader's part: reading the clock and the calendar, and turning due runs into submissions.
+//!
+//! The queries copy little, because they run on the thread of the state. Planning happens outside.
+
+use std::sync::Arc;
+
+use dagmar_common::context::{RunDeployment, TriggerKind};
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::logical_time;
+use dagmar_common::record::Submission;
+use dagmar_common::schedule::Schedule;
+use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
+
+use super::{DueRun, MissedTimes, PipelineChange, ScheduleTick, UnassignedSuccess};
+use crate::State;
+use crate::command::Command;
+
+/// A delay, or a difference between two clocks, that needs no reaction.
+pub const ON_TIME: Span = Span::from_secs(60);
+/// Without `catch_up`, the latest missed time still gets its run within this window.
+const DEFAULT_WINDOW: Span = Span::from_secs(24 * 3_600);
+/// The most scheduled times in one command, and the most missed ones that are counted.
+const TIMES_MAX: usize = 1_000;
+/// The most launches of one pipeline that a query returns, so that the others get their turn.
+const LAUNCHES_MAX: usize = 32;
+
+/// A pipeline whose triggers need the clock or the calendar.
+#[derive(Clone, Debug)]
+pub struct TriggerWork {
+    pub name: Arc<str>,
+    version: u32,
+    settings: PipelineSettings,
+    /// None unless the schedule needs attention.
+    next_time: Option<WallTime>,
+    resumed_at: WallTime,
+    unassigned: Vec<UnassignedSuccess>,
+}
+
+/// A due run that may start now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Launch {
+    pub name: Arc<str>,
+    pub version: u32,
+    pub template: Digest,
+    pub due: DueRun,
+    /// For a backfill of steps: the run in which they run again, and their dot paths.
+    pub retry: Option<(RunId, Vec<String>)>,
+}
+
+impl State {
+    /// The pipelines with scheduled times up to `now`, or with unassigned successes.
+    ///
+    /// `may_be_ahead` adds those whose schedule was handled by a clock that was ahead. That needs a
+    /// scan, so ask for it only in a new term and after the clock was set back.
+    pub fn trigger_work(&self, now: WallTime, may_be_ahead: bool) -> Vec<TriggerWork> {
+        let all = &self.deployments;
+        let is_ahead = |until: WallTime| until.since(now) > ON_TIME;
+        let scanned = all.iter().take(if may_be_ahead { usize::MAX } else { 0 });
+        let ahead = scanned.filter(|(_, it)| is_ahead(it.handled_until)).map(|(name, _)| name);
+        let names = all.scheduled_until(now).chain(all.with_work()).chain(ahead);
+        let work = |name: &Arc<str>| {
+            let pipeline = all.get(name)?;
+            let is_due = |time: &WallTime| *time <= now && pipeline.paused_by.is_none();
+            let next_time =
+                pipeline.next_time.filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
+            (next_time.is_some() || !pipeline.unassigned.is_empty()).then(|| TriggerWork {
+                name: name.clone(),
+                version: pipeline.current,
+                settings: pipeline.settings.clone(),
+                next_time,
+                resumed_at: pipeline.resumed_at,
+                unassigned: pipeline.unassigned.iter().take(TIMES_MAX).cloned().collect(),
+            })
+        };
+        std::collections::BTreeSet::from_iter(names).into_iter().filter_map(work).collect()
+    }
+
+    /// The due runs that may start now. Those of one pipeline are adjacent and in order.
+    pub fn launches(&self) -> Vec<Launch> {
+        let mut launches = Vec::new();
+        for name in self.deployments.with_work() {
+            let Some(pipeline) = self.deployments.get(name) else { continue };
+            let retry = |due: &DueRun| {
+                let steps = &pipeline.backfills.get(&due.backfill?)?.plan.steps;
+                let run = pipeline.latest_run(due.partition?).filter(|_| !steps.is_empty())?;
+                Some((run.id.clone(), steps.clone()))
+            };
+            launches.extend(pipeline.startable().take(LAUNCHES_MAX).map(|due| Launch {
+                name: name.clone(),
+                version: pipeline.current,
+                template: pipeline.current_version().template,
+                due: due.clone(),
+                retry: retry(due),
+            }));
+        }
+        launches
+    }
+}
+
+impl TriggerWork {
+    /// Fails only if this build lacks a time zone that the pipeline was deployed with.
+    pub fn commands(&self, now: WallTime) -> Result<Vec<Command>, Error> {
+        let calendar = self.settings.calendar()?;
+        let partition = |time| calendar.as_ref().map(|calendar| calendar.last_complete(time));
+        let assign = |success: &UnassignedSuccess| {
+            Some(PipelineChange::Assign {
+                success: success.id,
+                partition: partition(success.time)?,
+            })
+        };
+        let mut changes: Vec<PipelineChange> = self.unassigned.iter().filter_map(assign).collect();
+        if let (Some(schedule), Some(first)) = (self.settings.cluster_schedule()?, self.next_time) {
+            let mut tick = self.tick(&schedule, first, now);
+            tick.times.iter_mut().for_each(|(time, number)| *number = partition(*time));
+            changes.push(PipelineChange::Tick(tick));
+        }
+        Ok(changes.into_iter().map(|change| change.into_command(self.name.clone())).collect())
+    }
+
+    fn tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
+        let catch_up = self.settings.triggers.schedule.as_ref().and_then(|it| it.catch_up);
+        let just_before = |time: WallTime| time.minus(Span(1));
+        let oldest = first.max(now.minus(catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME)));
+        let mut upcoming = schedule.times_after(just_before(oldest).min(now)).peekable();
+        let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= now));
+        let times: Vec<WallTime> = match catch_up {
+            Some(_) => due.take(TIMES_MAX).collect(),
+            None => due.last().into_iter().collect(),
+        };
+        let started = times.first().copied().unwrap_or(now);
+        let missed: Vec<WallTime> = if first < started {
+            let since = schedule.times_after(just_before(first).max(self.resumed_at));
+            since.take_while(|time| *time < started).take(TIMES_MAX).collect()
+        } else {
+            Vec::new()
+        };
+        ScheduleTick {
+            version: self.version,
+            previous_next_time: Some(first),
+            times: times.into_iter().map(|time| (time, None)).collect(),
+            missed: missed.first().map(|it| MissedTimes { first: *it, count: missed.len() as u32 }),
+            until: now,
+            next_time: upcoming.next(),
+        }
+    }
+}
+
+impl Launch {
+    /// Turns the version's template, whose graph is `graph`, into the submission of this run. The
+    /// template's id stays for a run that has neither a partition nor a scheduled time.
+    pub fn prepare(
+        &self,
+        submission: &mut Submission,
+        graph: &Graph,
+        now: WallTime,
+    ) -> Result<(), Error> {
+        let DueRun { ticket, trigger, partition, met, backfill } = self.due.clone();
+        let mut set = |name: &str, text: &str| {
+            submission.parameters.retain(|(other, _)| **other != *name);
+            submission.parameters.push((name.into(), Value::text(text)));
+        };
+        let mut suffix = None;
+        match (graph.settings.calendar()?.zip(partition), &met.object) {
+            (Some((calendar, number)), _) => {
+                set(&calendar.partitioning().name, &calendar.key(number));
+                suffix = Some(calendar.short_key(number));
+            }
+            (None, Some(url)) => {
+                set(OBJECT_PARAMETER, url);
+                submission.context.explicit_parameters.push(OBJECT_PARAMETER.to_owned());
+            }
+            (None, None) => {}
+        }
+        let schedule = graph.settings.cluster_schedule()?.zip(met.scheduled_time);
+        if let Some(suffix) = suffix.or(schedule.map(|(schedule, time)| schedule.format_time(time)))
+        {
+            submission.run = RunId::new(&format!("{}-{suffix}", self.name));
+        }
+        submission.is_id_generated = true;
+        let context = &mut submission.context;
+        context.scheduled_time = met.scheduled_time;
+        context.deployment = Some(RunDeployment {
+            pipeline: self.name.to_string(),
+            version: self.version,
+            trigger: TriggerKind::try_from(trigger).unwrap_or_default().into(),
+            upstream_runs: met.successes.values().map(RunId::to_string).collect(),
+            object: met.object,
+            backfill,
+            ticket: Some(ticket),
+            ..RunDeployment::default()
+        });
+        logical_time::bind(graph, &mut submission.parameters, context, now)
+    }
+}

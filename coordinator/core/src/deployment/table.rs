@@ -1,0 +1,152 @@
+//! All deployed pipelines, with the indexes that keep idle ones from costing anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::time::WallTime;
+
+use super::DeployedPipeline;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deployments {
+    pub(crate) rows: DeploymentRows,
+    index: DeploymentIndex,
+}
+
+/// The stored part. A frozen copy shares the pipelines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct DeploymentRows {
+    pub pipelines: BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
+    pub last_ticket: u64,
+    pub last_backfill: u64,
+    /// Pipelines that have changed since their runs were last admitted.
+    pub unsettled: BTreeSet<Arc<str>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct DeploymentIndex {
+    /// The schedules that are not paused.
+    by_next_time: BTreeSet<(WallTime, Arc<str>)>,
+    /// Pipelines with due runs or unassigned successes.
+    with_work: BTreeSet<Arc<str>>,
+    /// Pairs of an upstream pipeline, which need not be deployed, and one that it triggers.
+    edges: BTreeSet<(Arc<str>, Arc<str>)>,
+}
+
+impl DeploymentIndex {
+    fn add(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
+        let next_time = pipeline.next_time.filter(|_| pipeline.paused_by.is_none());
+        self.by_next_time.extend(next_time.map(|time| (time, name.clone())));
+        if !pipeline.due.is_empty() || !pipeline.unassigned.is_empty() {
+            self.with_work.insert(name.clone());
+        }
+        let upstream = pipeline.settings.triggers.success.iter();
+        self.edges.extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
+    }
+
+    fn remove(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
+        if let Some(time) = pipeline.next_time {
+            self.by_next_time.remove(&(time, name.clone()));
+        }
+        self.with_work.remove(name);
+        for upstream in &pipeline.settings.triggers.success {
+            self.edges.remove(&(upstream.as_str().into(), name.clone()));
+        }
+    }
+}
+
+impl Deployments {
+    pub fn get(&self, name: &str) -> Option<&Arc<DeployedPipeline>> {
+        self.rows.pipelines.get(name)
+    }
+
+    /// The pipelines whose names come after `name`, in order.
+    pub fn after(&self, name: &str) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
+        self.rows.pipelines.range::<str, _>((Bound::Excluded(name), Bound::Unbounded))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
+        self.rows.pipelines.iter()
+    }
+
+    /// The pipelines that have `upstream` under `on.success`.
+    pub fn downstream<'a>(&'a self, upstream: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
+        let edges = self.index.edges.range((Arc::from(upstream), Arc::from(""))..);
+        edges.take_while(move |(from, _)| **from == *upstream).map(|(_, to)| to)
+    }
+
+    pub(super) fn scheduled_until(&self, now: WallTime) -> impl Iterator<Item = &Arc<str>> {
+        let due = self.index.by_next_time.iter().take_while(move |(time, _)| *time <= now);
+        due.map(|(_, name)| name)
+    }
+
+    pub(super) fn with_work(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.index.with_work.iter()
+    }
+
+    /// Lets `change` modify a pipeline and the counter of tickets. None if there is no such pipeline.
+    pub(crate) fn change<T>(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut DeployedPipeline, &mut u64) -> T,
+    ) -> Option<T> {
+        let name = self.rows.pipelines.get_key_value(name)?.0.clone();
+        let pipeline = Arc::make_mut(self.rows.pipelines.get_mut(&name)?);
+        self.index.remove(&name, pipeline);
+        let result = change(pipeline, &mut self.rows.last_ticket);
+        self.index.add(&name, pipeline);
+        self.rows.unsettled.insert(name);
+        Some(result)
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) -> Option<Arc<DeployedPipeline>> {
+        let (name, pipeline) = self.rows.pipelines.remove_entry(name)?;
+        self.index.remove(&name, &pipeline);
+        Some(pipeline)
+    }
+
+    /// The cycle that `name` would close with these upstream pipelines and children.
+    pub(crate) fn find_cycle(
+        &self,
+        name: &str,
+        upstream: &[String],
+        children: &[String],
+    ) -> Option<Vec<String>> {
+        // Each pipeline that was reached, with the one that starts it.
+        let mut started_by: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut open = vec![name];
+        while let Some(from) = open.pop() {
+            let stored = self.get(from).map_or(&[][..], |pipeline| &pipeline.children);
+            let children = if from == name { children } else { stored };
+            let triggered = self.downstream(from).map(|to| &**to).filter(|to| *to != name);
+            let closing = upstream.iter().any(|it| it == from).then_some(name);
+            for to in children.iter().map(String::as_str).chain(triggered).chain(closing) {
+                if to == name {
+                    let path = std::iter::successors(Some(from), |it| started_by.get(it).copied());
+                    let mut cycle: Vec<String> =
+                        [name].into_iter().chain(path).map(Into::into).collect();
+                    cycle.reverse();
+                    return Some(cycle);
+                }
+                if !started_by.contains_key(to) {
+                    started_by.insert(to, from);
+                    open.push(to);
+                }
+            }
+        }
+        None
+    }
+
+    pub(crate) fn from_rows(rows: DeploymentRows) -> Self {
+        let mut index = DeploymentIndex::default();
+        rows.pipelines.iter().for_each(|(name, pipeline)| index.add(name, pipeline));
+        Deployments { rows, index }
+    }
+
+    /// A copy without the indexes, for a snapshot.
+    pub(crate) fn freeze(&self) -> Self {
+        Deployments { rows: self.rows.clone(), index: DeploymentIndex::default() }
+    }
+}
