@@ -57,6 +57,8 @@ pub enum EnvelopeKind {
     RecordedResults = 21,
     /// An entry of the result cache.
     CacheEntry = 22,
+    /// The submission from which the runs of a deployed pipeline start.
+    PipelineTemplate = 23,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

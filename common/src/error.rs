@@ -163,6 +163,14 @@ impl Code {
         self as u16
     }
 
+    /// Whether the same request may succeed later without anybody changing it.
+    pub fn is_transient(self) -> bool {
+        matches!(
+            self,
+            Code::Busy | Code::Unreachable | Code::Storage | Code::Interrupted | Code::StillRunning
+        )
+    }
+
     pub fn from_number(number: u16) -> Option<Self> {
         Code::ALL.into_iter().find(|code| code.number() == number)
     }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
+use dagmar_common::context::RunDeployment;
+use dagmar_common::record::RunRecord;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
@@ -22,6 +24,7 @@ use crate::background::archive_mirror::ArchiveMirror;
 use crate::free_space;
 use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
 use crate::live_runs::LiveRuns;
+use crate::pipelines::template;
 use crate::raft::backup::Backups;
 use crate::worker_logs::WorkerLogs;
 
@@ -136,6 +139,10 @@ impl RunBackend for ClusterBackend {
             }
             live => live.map(|_| None),
         }
+    }
+
+    fn latest_version(&self, record: &RunRecord, deployment: &RunDeployment) -> Result<Submission, Error> {
+        template::latest_for(&self.live.handle, &self.blobs, record, deployment)
     }
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {

@@ -326,7 +326,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_detail("that version does not support this request")
                 .with_help("upgrade all coordinators, then try again")
         }
-        Refusal::Pipeline(refusal) => Error::new(Code::Busy, format!("{refusal:?}")),
+        Refusal::Pipeline(refusal) => crate::pipelines::refusal_error(refusal),
         Refusal::RequestReused => Error::new(
             Code::RequestReused,
             "this request id was already used for a different request",

@@ -45,6 +45,9 @@ pub struct RetryArguments {
     /// Use the recorded pipeline and code instead of the working tree
     #[arg(long, conflicts_with_all = ["file", "param", "params", "config"])]
     pub original: bool,
+    /// Use the current version of the deployed pipeline instead of the recorded one
+    #[arg(long, conflicts_with_all = ["file", "param", "params", "config", "original"])]
+    pub latest: bool,
     /// Show which steps would run and why, without running them
     #[arg(long)]
     pub dry_run: bool,
@@ -75,6 +78,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         selection: selection(arguments, &run, &graph)?,
         keep_successful: arguments.keep_successful,
         use_original: arguments.original,
+        use_latest: arguments.latest,
         file: arguments.file.as_deref().map(locate).transpose()?,
         overrides: source::overrides(&arguments.parameters),
     };

@@ -39,7 +39,7 @@ pub use local_worker::LocalWorker;
 pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};
 pub use pipelines::PipelineService;
-pub use retry::{ReproduceRequest, ReproducedCode, RetryRequest, RetrySource};
+pub use retry::{DueTicket, ReproduceRequest, ReproducedCode, RetryRequest, RetrySource};
 pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
 pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};

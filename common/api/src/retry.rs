@@ -28,6 +28,15 @@ pub enum RetrySource {
     Recorded,
     /// The recorded ones. A run that ran in place continues in a fresh directory.
     Original,
+    /// The current version of the run's deployed pipeline. Only a coordinator has a ticket.
+    Latest(Option<DueTicket>),
+}
+
+/// The due run of a backfill that a retry fulfils.
+#[derive(Clone, Copy, Debug)]
+pub struct DueTicket {
+    pub ticket: u64,
+    pub backfill: u64,
 }
 
 impl RetryRequest {

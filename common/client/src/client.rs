@@ -376,10 +376,11 @@ impl Client {
                 .map(|step| format_step_path(step))
                 .collect(),
             all_failed: selection == RetrySelection::AllFailed,
+            latest: matches!(source, RetrySource::Latest(_)),
             original: matches!(source, RetrySource::Original),
             current: match source {
                 RetrySource::Current(submission) => Some(submit_request(*submission)),
-                RetrySource::Recorded | RetrySource::Original => None,
+                RetrySource::Recorded | RetrySource::Original | RetrySource::Latest(_) => None,
             },
             keep_successful,
             dry_run,

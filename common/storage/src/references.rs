@@ -134,6 +134,11 @@ impl<'a> References<'a> {
         }))
     }
 
+    /// Visits a blob whose references the caller follows.
+    pub fn blob(&mut self, blob: Digest) {
+        (self.visit)(BlobUse::Whole(blob));
+    }
+
     pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
         values.iter().try_for_each(|(key, value)| self.value(key, value))
     }

@@ -22,6 +22,8 @@ pub struct RetryOptions {
     pub keep_successful: bool,
     /// Whether the working tree is ignored.
     pub use_original: bool,
+    /// Whether a run of a deployed pipeline continues with the current version.
+    pub use_latest: bool,
     /// The pipeline to continue with; by default the run's own file.
     pub file: Option<PipelineFile>,
     pub overrides: Overrides,
@@ -68,6 +70,9 @@ impl SubmissionBuilder<'_> {
     ) -> Result<RetrySource, RetryRequestError> {
         let (run, context) = (&record.run_id, &record.context);
         let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
+        if options.use_latest {
+            return Ok(RetrySource::Latest(None));
+        }
         let names_steps = options.selection.named().is_some();
         if record.status == RunStatus::Running && names_steps && !has_overrides {
             return Ok(RetrySource::Recorded);

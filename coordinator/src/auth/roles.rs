@@ -74,6 +74,16 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.BlobService/PutCacheEntries", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheSalt", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheEntry", Roles(WORKERS)),
+    ("/dagmar.v1.PipelineService/CreateBackfill", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/DeployPipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/GetPipeline", Roles(VIEWERS)),
+    ("/dagmar.v1.PipelineService/ListBackfills", Roles(VIEWERS)),
+    ("/dagmar.v1.PipelineService/ListPipelines", Roles(VIEWERS)),
+    ("/dagmar.v1.PipelineService/PausePipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/RemovePipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/RollBackPipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/StartPipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/UpdateBackfill", Roles(SUBMITTERS)),
     ("/dagmar.v1.WorkerAdminService/ListWorkers", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/GetQueue", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/DrainWorker", Roles(OPERATORS)),
@@ -117,7 +127,8 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 11] = [
+const LEADER_ONLY: [&str; 12] = [
+    "/dagmar.v1.PipelineService/",
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.ScheduleService/",

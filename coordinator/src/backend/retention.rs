@@ -21,6 +21,7 @@ use dagmar_storage::{BLOB_RETENTION, BlobSource};
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
 use crate::background::retention;
+use crate::pipelines::template;
 use crate::background::tombstones::Tombstone;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,7 +88,7 @@ impl Retention for ClusterBackend {
         for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
             references.tree(listing)?;
         }
-        Ok(())
+        template::follow_all(&self.live.handle, &self.blobs, references)
     }
 
     fn has_shared_store(&self) -> bool {

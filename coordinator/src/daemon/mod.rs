@@ -43,6 +43,8 @@ use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
+use crate::grpc::pipelines::PipelineGrpc;
+use crate::pipelines::{Launcher, Pipelines};
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
@@ -179,6 +181,17 @@ fn run_daemon(
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
     let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
+    let (wake, woken) = crossbeam_channel::bounded(1);
+    let pipelines = Arc::new(Pipelines {
+        driver: driver.clone(),
+        runs: runs.clone(),
+        blobs: blobs.clone(),
+        destinations: destinations.clone(),
+        wake,
+        launch_errors: Default::default(),
+    });
+    let _launcher = Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
+        .map_err(|error| spawn_error(&error))?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
     let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());
@@ -189,6 +202,7 @@ fn run_daemon(
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())

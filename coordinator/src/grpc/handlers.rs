@@ -18,7 +18,7 @@ pub(super) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     }
 }
 
-pub(super) fn malformed_error(malformed: MalformedMessage) -> Error {
+pub(crate) fn malformed_error(malformed: MalformedMessage) -> Error {
     let error = Error::new(Code::Usage, malformed.to_string());
     match malformed.0 {
         "request_id" => error

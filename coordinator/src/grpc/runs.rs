@@ -29,7 +29,7 @@ use crate::auth::caller::Caller;
 use crate::grpc::submit_yaml;
 
 /// The largest submission, graph included; the transport refuses larger ones.
-const REQUEST_BYTES_MAX: usize = 512 << 20;
+pub(super) const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
@@ -378,6 +378,7 @@ impl run_service_server::RunService for RunGrpc {
                     let current = v1::SubmitRunRequest { request_id, ..current };
                     RetrySource::Current(Box::new(validate_submission(current, submitter.clone())?))
                 }
+                None if request.latest => RetrySource::Latest(None),
                 None if request.original => RetrySource::Original,
                 None => RetrySource::Recorded,
             };

@@ -63,6 +63,15 @@ pub fn compile_request(
     Ok(request)
 }
 
+/// Like [`compile_request`], for a deployment: values may be missing, and there is no logical time.
+pub fn compile_template(
+    request: v1::SubmitRunRequest,
+    author: Submitter,
+) -> Result<dagmar_common::record::Submission, Error> {
+    let request = compile_request(request, author)?;
+    dagmar_proto::convert::submission(request).map_err(super::handlers::malformed_error)
+}
+
 /// The conditions of a `Graph` message; decoding skips its other fields, which can be large.
 #[derive(prost::Message)]
 struct GraphConditions {

@@ -31,6 +31,13 @@ pub struct ParameterDeclarations {
     pub is_exhaustive: bool,
 }
 
+impl ParameterDeclarations {
+    /// The declarations of a compiled graph. The caller judges undeclared names.
+    pub fn of_graph(graph: &dagmar_common::graph::Graph) -> Self {
+        ParameterDeclarations { parameters: graph.parameters.clone(), ..Self::default() }
+    }
+}
+
 /// The values that a user gave for one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ParameterSources<'a> {

@@ -56,6 +56,8 @@ pub struct PipelineVersion {
     pub author: (String, String),
     pub commit: String,
     pub is_dirty: bool,
+    /// Whether `project` is a repository, and so the same in every checkout.
+    pub has_remote: bool,
     pub project: String,
     pub file: String,
 }

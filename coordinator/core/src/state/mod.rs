@@ -190,6 +190,11 @@ impl State {
         self.schedules.iter()
     }
 
+    /// Whether a recent request with this id has been applied.
+    pub fn has_answered(&self, request: dagmar_common::ids::RequestId) -> bool {
+        self.requests.log.get(&request).is_some()
+    }
+
     pub fn deployments(&self) -> &Deployments {
         &self.deployments
     }

@@ -12,7 +12,7 @@ pub mod written_files;
 
 use changes::InvalidationScope;
 use dagmar_api::{RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::WatchDetail;
@@ -98,7 +98,16 @@ impl NextGeneration {
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
         let is_original = matches!(source, RetrySource::Original);
+        let mut deployment = next_deployment(record, &source)?;
         let (mut submission, scope) = match source {
+            RetrySource::Latest(_) => {
+                let recorded = deployment.as_ref().ok_or_else(|| not_deployed_error(&run))?;
+                let latest = backend.latest_version(record, recorded)?;
+                deployment.clone_from(&latest.context.deployment);
+                let keeps_results = keep_successful || selection.named().is_some();
+                let scope = if keeps_results { InvalidationScope::Definitions } else { InvalidationScope::DefinitionsAndInputs };
+                (latest, scope)
+            }
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
                 (*current, InvalidationScope::Definitions)
             }
@@ -114,6 +123,7 @@ impl NextGeneration {
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
+        submission.context.deployment = deployment;
         inherit(&mut submission.context, record);
 
         let (recorded, mut graph) =
@@ -157,6 +167,28 @@ impl NextGeneration {
     }
 }
 
+/// The deployment of the next generation, which belongs to a backfill only if that has started it.
+fn next_deployment(record: &RunRecord, source: &RetrySource) -> Result<Option<RunDeployment>, Error> {
+    let Some(recorded) = record.context.deployment.clone() else { return Ok(None) };
+    let due = match source {
+        RetrySource::Current(_) => {
+            let run = &record.run_id;
+            let message = format!("{run} can only run deployed versions of {}", recorded.pipeline);
+            return Err(Error::new(Code::Usage, message)
+                .with_help(format!("dagmar retry {run} --latest    after a `dagmar deploy`")));
+        }
+        RetrySource::Latest(due) => *due,
+        RetrySource::Recorded | RetrySource::Original => None,
+    };
+    let (ticket, backfill) = due.map(|due| (due.ticket, due.backfill)).unzip();
+    Ok(Some(RunDeployment { ticket, backfill, ..recorded }))
+}
+
+fn not_deployed_error(run: &RunId) -> Error {
+    Error::new(Code::Usage, format!("{run} is not a run of a deployed pipeline"))
+        .with_help(format!("dagmar retry {run}    without --latest"))
+}
+
 /// Sets what the next generation records about the earlier ones, whatever the client has sent.
 fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
@@ -164,7 +196,6 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.first_submit_time =
         if is_first { Some(record.submitted_at) } else { last.first_submit_time };
     next.first_submitter = last.owner().cloned();
-    next.deployment.clone_from(&last.deployment);
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;
     code_snapshots::inherit(next, record);
@@ -173,7 +204,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
 /// Runs failed steps again within the current generation, while the other steps continue.
 fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<StartedRun, Error> {
     let run = &request.run;
-    if matches!(request.source, RetrySource::Current(_)) {
+    if matches!(request.source, RetrySource::Current(_) | RetrySource::Latest(_)) {
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
     backend.with_run(run, |access| {

@@ -199,7 +199,7 @@ pub(super) fn without_dots(path: &Path) -> PathBuf {
     plain
 }
 
-pub(super) fn state_of(entry: &Entry) -> FileState {
+pub fn state_of(entry: &Entry) -> FileState {
     match &entry.kind {
         EntryKind::File(file) => {
             FileState::File { hash: file.hash, size: file.size, is_executable: file.is_executable }

@@ -45,6 +45,16 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.PeerService/Handshake             ......p
 /dagmar.v1.PeerService/InstallSnapshot       ......p
 /dagmar.v1.PeerService/SendRaftMessages      ......p
+/dagmar.v1.PipelineService/CreateBackfill    ..soa..
+/dagmar.v1.PipelineService/DeployPipeline    ..soa..
+/dagmar.v1.PipelineService/GetPipeline       .vsoa..
+/dagmar.v1.PipelineService/ListBackfills     .vsoa..
+/dagmar.v1.PipelineService/ListPipelines     .vsoa..
+/dagmar.v1.PipelineService/PausePipeline     ..soa..
+/dagmar.v1.PipelineService/RemovePipeline    ..soa..
+/dagmar.v1.PipelineService/RollBackPipeline  ..soa..
+/dagmar.v1.PipelineService/StartPipeline     ..soa..
+/dagmar.v1.PipelineService/UpdateBackfill    ..soa..
 /dagmar.v1.RunService/ApproveStep            ..soa..
 /dagmar.v1.RunService/CancelRun              ..soa..
 /dagmar.v1.RunService/CollectGarbage         ...oa..

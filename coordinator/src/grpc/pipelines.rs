@@ -1,0 +1,77 @@
+//! `dagmar.v1.PipelineService`: passes each request and its caller to [`Pipelines`].
+
+use std::sync::Arc;
+
+use dagmar_common::context::Submitter;
+use dagmar_common::error::Error;
+use dagmar_daemon::panics::isolated;
+use dagmar_proto::v1;
+use dagmar_proto::v1::pipeline_service_server::{PipelineService, PipelineServiceServer};
+use tonic::{Request, Response, Status};
+
+use super::handlers::blocking;
+use super::runs::REQUEST_BYTES_MAX;
+use crate::auth::caller::Caller;
+use crate::pipelines::Pipelines;
+
+pub struct PipelineGrpc(Arc<Pipelines>);
+
+impl PipelineGrpc {
+    pub fn server(pipelines: Arc<Pipelines>) -> PipelineServiceServer<PipelineGrpc> {
+        PipelineServiceServer::new(PipelineGrpc(pipelines)).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
+    async fn call<T: Send + 'static, R: Send + 'static>(
+        &self,
+        request: Request<T>,
+        method: impl FnOnce(&Pipelines, T, Submitter) -> Result<R, Error> + Send + 'static,
+    ) -> Result<Response<R>, Status> {
+        let (caller, request) = (Caller::of(request.extensions()).submitter(), request.into_inner());
+        let call = move |pipelines: &Pipelines| isolated(|| method(pipelines, request, caller));
+        blocking(&self.0, call).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl PipelineService for PipelineGrpc {
+    async fn deploy_pipeline(&self, request: Request<v1::DeployPipelineRequest>) -> Result<Response<v1::DeployPipelineResponse>, Status> {
+        self.call(request, Pipelines::deploy).await
+    }
+
+    async fn list_pipelines(&self, request: Request<v1::ListPipelinesRequest>) -> Result<Response<v1::ListPipelinesResponse>, Status> {
+        self.call(request, |it, request, _| it.list(request)).await
+    }
+
+    async fn get_pipeline(&self, request: Request<v1::GetPipelineRequest>) -> Result<Response<v1::GetPipelineResponse>, Status> {
+        self.call(request, |it, request, _| it.get(&request)).await
+    }
+
+    async fn start_pipeline(&self, request: Request<v1::StartPipelineRequest>) -> Result<Response<v1::StartPipelineResponse>, Status> {
+        self.call(request, Pipelines::start).await
+    }
+
+    async fn pause_pipeline(&self, request: Request<v1::PausePipelineRequest>) -> Result<Response<v1::PausePipelineResponse>, Status> {
+        self.call(request, |it, request, caller| { let pipeline = it.pause(&request.name, request.paused.then_some(caller))?; Ok(v1::PausePipelineResponse { pipeline: Some(pipeline) }) }).await
+    }
+
+    async fn roll_back_pipeline(&self, request: Request<v1::RollBackPipelineRequest>) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
+        self.call(request, |it, request, _| it.roll_back(&request)).await
+    }
+
+    async fn remove_pipeline(&self, request: Request<v1::RemovePipelineRequest>) -> Result<Response<v1::RemovePipelineResponse>, Status> {
+        self.call(request, |it, request, _| it.remove(&request.name)).await
+    }
+
+    async fn create_backfill(&self, request: Request<v1::CreateBackfillRequest>) -> Result<Response<v1::CreateBackfillResponse>, Status> {
+        self.call(request, |it, request, caller| it.create_backfill(&request, caller)).await
+    }
+
+    async fn list_backfills(&self, request: Request<v1::ListBackfillsRequest>) -> Result<Response<v1::ListBackfillsResponse>, Status> {
+        self.call(request, |it, request, _| { Ok(v1::ListBackfillsResponse { backfills: it.list_backfills(&request.pipeline)? }) }).await
+    }
+
+    async fn update_backfill(&self, request: Request<v1::UpdateBackfillRequest>) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
+        self.call(request, |it, request, _| { let backfill = it.update_backfill(request.id, request.state())?; Ok(v1::UpdateBackfillResponse { backfill: Some(backfill) }) }).await
+    }
+
+}

@@ -1,0 +1,168 @@
+//! Creating, listing and controlling backfills.
+
+use std::sync::Arc;
+
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Graph;
+use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::deployment::{
+    Backfill, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, PipelineChange,
+    PipelineRefusal,
+};
+use dagmar_daemon::clock;
+use dagmar_proto::convert::timestamp;
+use dagmar_proto::v1;
+
+use super::describe::{calendar_of, parse_range, partition_status};
+use super::{Pipelines, optional_request_id, refusal_error, start, template};
+
+const MAX_RUNS_DEFAULT: u32 = 3;
+const MAX_RUNS_MAX: u32 = 1_000;
+const STEPS_MAX: usize = 64;
+
+impl Pipelines {
+    pub fn create_backfill(
+        &self,
+        request: &v1::CreateBackfillRequest,
+        author: Submitter,
+    ) -> Result<v1::CreateBackfillResponse, Error> {
+        let (name, id) = (&request.pipeline, optional_request_id(&request.request_id)?);
+        let pipeline = self.find(name)?;
+        let calendar = calendar_of(name, &pipeline)?;
+        let range = parse_range(&calendar, &request.partitions)?;
+        let (first, last) = range.clone().next().zip(range.clone().next_back()).unwrap_or_default();
+        let current = calendar.containing(clock::wall());
+        if last > current {
+            return Err(Error::new(Code::Usage, format!("{} is in the future", calendar.key(last)))
+                .with_detail(format!("the last complete partition is {}", calendar.key(current.previous()))));
+        }
+        if request.max_runs > MAX_RUNS_MAX {
+            let message = format!("a backfill can have at most {MAX_RUNS_MAX} runs at once");
+            return Err(Error::new(Code::Usage, message));
+        }
+        let template = template::load(&self.blobs, pipeline.current_version().template, name, id)?;
+        let graph = template.decode_graph()?;
+        start::check_complete(&graph, &template.parameters, &|name| graph.settings.binds(name))
+            .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
+        let plan = BackfillPlan {
+            version: pipeline.current,
+            first,
+            last,
+            keys: (calendar.key(first), calendar.key(last)),
+            filter: match request.filter() {
+                v1::BackfillFilter::Unspecified => BackfillFilter::All,
+                v1::BackfillFilter::Missing => BackfillFilter::Missing,
+                v1::BackfillFilter::Failed => BackfillFilter::Failed,
+            },
+            steps: parse_steps(name, &graph, &request.steps)?,
+            max_runs: if request.max_runs == 0 { MAX_RUNS_DEFAULT } else { request.max_runs },
+            author: author.name,
+        };
+        let selected = range.filter(|number| plan.filter.selects(pipeline.latest_run(*number)));
+        let partitions: Vec<_> = selected.map(|it| partition_status(&pipeline, &calendar, it)).collect();
+        let mut warnings = Vec::new();
+        if last == current {
+            warnings.push(format!("{} has not ended yet", calendar.key(last)));
+        }
+        if pipeline.paused_by.is_some() {
+            warnings.push(format!("{name} is paused; runs start after `dagmar pipeline resume {name}`"));
+        }
+        // After the first attempt of a repeated request, nothing may be left to select.
+        let is_needed = !partitions.is_empty() || self.driver.read(move |it| it.has_answered(id))?;
+        let mut backfill = None;
+        if is_needed && !request.dry_run {
+            let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
+            backfill = Some(self.backfill(id)?);
+        }
+        Ok(v1::CreateBackfillResponse { backfill, partitions, warnings })
+    }
+
+    pub fn list_backfills(&self, name: &str) -> Result<Vec<v1::Backfill>, Error> {
+        let pipelines: Vec<(Arc<str>, Arc<DeployedPipeline>)> = match name {
+            "" => self.driver.read(|state: &State| {
+                let all = state.deployments().iter().filter(|(_, it)| !it.backfills.is_empty());
+                all.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
+            })?,
+            name => vec![(name.into(), self.find(name)?)],
+        };
+        let mut backfills = Vec::new();
+        for (name, pipeline) in &pipelines {
+            backfills.extend(pipeline.backfills.values().map(|it| describe(name, pipeline, it)));
+        }
+        backfills.sort_by_key(|backfill| std::cmp::Reverse(backfill.id));
+        Ok(backfills)
+    }
+
+    pub fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error> {
+        let state = match state {
+            v1::BackfillState::Running => BackfillState::Running,
+            v1::BackfillState::Paused => BackfillState::Paused,
+            v1::BackfillState::Cancelled => BackfillState::Cancelled,
+            v1::BackfillState::Unspecified | v1::BackfillState::Finished => {
+                return Err(Error::new(Code::Usage, "the state must be running, paused or cancelled"));
+            }
+        };
+        self.change(&self.backfill(id)?.pipeline, PipelineChange::UpdateBackfill { id, state })?;
+        self.backfill(id)
+    }
+
+    fn backfill(&self, id: u64) -> Result<v1::Backfill, Error> {
+        let found = self.driver.read(move |state: &State| {
+            let mut all = state.deployments().iter();
+            all.find_map(|(name, it)| Some(describe(name, it, it.backfills.get(&id)?)))
+        })?;
+        found.ok_or_else(|| refusal_error(PipelineRefusal::NoSuchBackfill(id)))
+    }
+}
+
+fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String>, Error> {
+    if steps.len() > STEPS_MAX {
+        return Err(Error::new(Code::Usage, format!("a backfill can name at most {STEPS_MAX} steps")));
+    }
+    let parse = |step: &String| {
+        let path = parse_step_path(step)?;
+        if path.is_empty() || !graph.may_contain(&path) {
+            let root = graph.root();
+            let names = root.nodes().filter(|it| !root.kind(*it).is_terminal()).take(STEPS_MAX);
+            let names: Vec<&str> = names.map(|node| root.name(node)).collect();
+            return Err(Error::new(Code::NotFound, format!("{name} has no step {}", format_step_path(&path)))
+                .with_detail(format!("its steps: {}", names.join(", "))));
+        }
+        Ok(path)
+    };
+    steps.iter().map(parse).collect()
+}
+
+pub(super) fn describe(name: &str, pipeline: &DeployedPipeline, backfill: &Backfill) -> v1::Backfill {
+    let plan = &backfill.plan;
+    let state = match backfill.state {
+        BackfillState::Running => v1::BackfillState::Running,
+        BackfillState::Paused => v1::BackfillState::Paused,
+        BackfillState::Cancelled => v1::BackfillState::Cancelled,
+        BackfillState::Finished => v1::BackfillState::Finished,
+    };
+    let filter = match plan.filter {
+        BackfillFilter::All => v1::BackfillFilter::Unspecified,
+        BackfillFilter::Missing => v1::BackfillFilter::Missing,
+        BackfillFilter::Failed => v1::BackfillFilter::Failed,
+    };
+    v1::Backfill {
+        id: backfill.id,
+        pipeline: name.to_owned(),
+        first: plan.keys.0.clone(),
+        last: plan.keys.1.clone(),
+        state: state.into(),
+        filter: filter.into(),
+        steps: plan.steps.iter().map(|step| format_step_path(step)).collect(),
+        max_runs: plan.max_runs,
+        total: backfill.total(),
+        running: pipeline.active_runs_of_backfill(backfill.id).count() as u32,
+        succeeded: backfill.succeeded,
+        failed: backfill.failed,
+        skipped: backfill.skipped,
+        author: plan.author.clone(),
+        create_time: Some(timestamp(backfill.created)),
+    }
+}

@@ -1,0 +1,154 @@
+//! What differs between two versions of a pipeline, in lines for the user.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::context::RunContext;
+use dagmar_common::data::{self, display_path};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{EdgeKind, Graph, NodeKind, PipelineSettings, Task};
+use dagmar_common::ids::SectionNo;
+use dagmar_common::parameter;
+use dagmar_common::record::Submission;
+use dagmar_common::record::display::format_span_short;
+use dagmar_runs::retry::written_files::state_of;
+use dagmar_storage::BlobSource;
+use dagmar_storage::code_snapshot;
+use dagmar_storage::trace::FileState;
+
+/// The most steps, and the most files, that are listed.
+const LISTED_MAX: usize = 20;
+
+/// Empty if runs of the two versions would do the same. The commit and the author do not count.
+pub fn between(
+    blobs: &dyn BlobSource,
+    old: &Submission,
+    new: &Submission,
+) -> Result<Vec<String>, Error> {
+    let graphs = [old.decode_graph()?, new.decode_graph()?];
+    let mut lines = value_changes("", graphs.each_ref().map(|it| settings(&it.settings)));
+    lines.extend(name_changes("step", graphs.each_ref().map(steps)));
+    if lines.is_empty() && old.graph != new.graph {
+        lines.push("changed the definition of the pipeline".to_owned());
+    }
+    lines.extend(value_changes("parameter ", [old, new].map(parameters)));
+    if services(&old.context) != services(&new.context) || old.tag != new.tag {
+        lines.push("changed the configuration".to_owned());
+    }
+    let new_files = files(blobs, &new.context)?;
+    match files(blobs, &old.context) {
+        Err(error) if error.code == Code::NotFound => lines.push("replaced lost files".to_owned()),
+        old_files => lines.extend(name_changes("file", [old_files?, new_files])),
+    }
+    Ok(lines)
+}
+
+/// The entries that differ, each with its old and its new value.
+fn differences<T: PartialEq>(
+    [old, new]: &[BTreeMap<String, T>; 2],
+) -> impl Iterator<Item = (&String, Option<&T>, Option<&T>)> {
+    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    names.into_iter().map(|name| (name, old.get(name), new.get(name))).filter(|(_, a, b)| a != b)
+}
+
+fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
+    let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |it| sanitize(it));
+    let line = |(name, old, new)| format!("{prefix}{name}: {} -> {}", show(old), show(new));
+    differences(&values).map(line).collect()
+}
+
+fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> Vec<String> {
+    let mut all = differences(&values).map(|(name, old, new)| match (old, new) {
+        (None, _) => format!("added {kind} {name}"),
+        (_, None) => format!("removed {kind} {name}"),
+        _ => format!("changed {kind} {name}"),
+    });
+    let mut lines: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
+    lines.extend(Some(all.count()).filter(|more| *more > 0).map(|it| format!("and {it} more {kind}s")));
+    lines
+}
+
+fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
+    let PipelineSettings { partition, triggers, max_runs, deadline, notify } = settings;
+    let (schedule, objects) = (triggers.schedule.as_ref(), triggers.objects.as_ref());
+    let calendar = settings.calendar().ok().flatten();
+    let rules = notify.iter().map(|rule| {
+        let events: Vec<&str> = rule.events.iter().map(|event| event.as_str()).collect();
+        format!("{} to {}", events.join(", "), rule.notifier)
+    });
+    let entries = [
+        ("partition", partition.as_ref().map(|it| format!("{}, every {}", it.name, it.period.as_str()))),
+        ("partition.from", calendar.map(|it| it.key(it.partitioning().first))),
+        ("partition.time_zone", partition.as_ref().map(|it| it.time_zone.clone())),
+        ("on.schedule", schedule.map(|it| it.cron.clone())),
+        ("on.schedule.time_zone", schedule.and_then(|it| it.time_zone.clone())),
+        ("on.schedule.catch_up", schedule.and_then(|it| it.catch_up).map(format_span_short)),
+        ("on.success", Some(triggers.success.join(", "))),
+        ("on.objects", objects.map(|it| it.url.clone())),
+        ("on.objects.every", objects.map(|it| format_span_short(it.poll_interval))),
+        ("max_runs", max_runs.map(|limit| limit.to_string())),
+        ("deadline", deadline.map(format_span_short)),
+        ("notify", Some(rules.collect::<Vec<_>>().join("; "))),
+    ];
+    let entries = entries.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    entries.filter(|(_, value)| !value.is_empty()).collect()
+}
+
+#[derive(PartialEq)]
+struct StepDefinition<'a> {
+    task: Option<&'a Task>,
+    when: Option<Option<&'a str>>,
+    predecessors: BTreeSet<(EdgeKind, &'a str)>,
+}
+
+fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
+    let (mut steps, mut open) = (BTreeMap::new(), vec![(SectionNo(0), String::new())]);
+    while let Some((number, prefix)) = open.pop() {
+        let section = graph.section(number);
+        let mut predecessors = vec![BTreeSet::new(); section.len() as usize];
+        for from in section.nodes() {
+            for (kind, to) in section.edges(from).iter() {
+                predecessors[to.0 as usize].insert((kind, section.name(from)));
+            }
+        }
+        for (node, predecessors) in section.nodes().zip(predecessors) {
+            let (path, mut task) = (format!("{prefix}{}", section.name(node)), None);
+            match section.kind(node) {
+                NodeKind::Success | NodeKind::Fail => continue,
+                NodeKind::Task(number) => task = Some(graph.task(number)),
+                NodeKind::Composite(number) => {
+                    let composite = graph.composite(number);
+                    let named = composite.branches().iter().map(|it| (it.body, format!("{path}[{}].", it.name)));
+                    let bodies = composite.sections().into_iter().filter(|_| composite.branches().is_empty());
+                    open.extend(named.chain(bodies.map(|body| (body, format!("{path}.")))));
+                }
+                _ => {}
+            }
+            let when = graph.condition(number, node).map(|condition| condition.when.as_deref());
+            steps.insert(path, StepDefinition { task, when, predecessors });
+        }
+    }
+    steps
+}
+
+/// A value that a deployment has set differs from an equal default: later deployments keep it.
+fn parameters(submission: &Submission) -> BTreeMap<String, String> {
+    let explicit = &submission.context.explicit_parameters;
+    let describe = |(name, value): &(std::sync::Arc<str>, _)| {
+        let is_default = !explicit.iter().any(|it| **it == **name) && !parameter::is_hidden(name);
+        let note = if is_default { " (default)" } else { "" };
+        (name.to_string(), format!("{}{note}", data::identity(value).raw_json()))
+    };
+    submission.parameters.iter().map(describe).collect()
+}
+
+fn services(context: &RunContext) -> impl PartialEq {
+    let RunContext { executor, run_log_store, catalog, secrets, tracker, notifier, .. } = context;
+    (executor, run_log_store, catalog, secrets, tracker, notifier)
+}
+
+fn files(blobs: &dyn BlobSource, context: &RunContext) -> Result<BTreeMap<String, FileState>, Error> {
+    let Some(root) = context.snapshot() else { return Ok(BTreeMap::new()) };
+    let snapshot = code_snapshot::load(blobs, root)?;
+    let states = snapshot.entries().iter().map(|it| (display_path(&it.path), state_of(it)));
+    Ok(states.filter(|(_, state)| *state != FileState::Directory).collect())
+}

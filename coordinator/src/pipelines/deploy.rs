@@ -1,0 +1,247 @@
+//! Deploying and rolling back: the two ways in which a version becomes current.
+
+use std::sync::Arc;
+
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, is_pipeline_name};
+use dagmar_common::ids::RequestId;
+use dagmar_common::record::Submission;
+use dagmar_common::value::Value;
+use dagmar_compiler::ParameterSources;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::deployment::{
+    Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
+};
+use dagmar_daemon::clock;
+use dagmar_proto::convert::named_value;
+use dagmar_proto::v1;
+
+use super::{Pipelines, changes, lookup, optional_request_id, refusal_error, start, template};
+use crate::grpc::submit_yaml;
+
+const DESCRIPTION_CHARS_MAX: usize = 500;
+
+impl Pipelines {
+    pub fn deploy(
+        &self,
+        request: v1::DeployPipelineRequest,
+        author: Submitter,
+    ) -> Result<v1::DeployPipelineResponse, Error> {
+        let mut new = submit_yaml::compile_template(request.submission.unwrap_or_default(), author)?;
+        let graph = new.decode_graph()?;
+        graph.settings.validate()?;
+        let name = pipeline_name(request.name, &graph)?;
+        let pipeline = lookup(&self.driver, &name)?;
+        let mut warnings = Vec::new();
+        let old = match &pipeline {
+            Some(pipeline) => {
+                check_same_project(&name, pipeline, &new, request.replace)?;
+                self.load_replaced(&name, pipeline, &mut warnings)?
+            }
+            None => None,
+        };
+        let unset = &request.unset_parameters;
+        let kept = keep_parameters(old.as_ref(), &mut new, &graph, unset)?;
+        check_startable(&graph, &new)?;
+        self.destinations.check(&new.context)?;
+        let changes = old.as_ref().map(|old| changes::between(&self.blobs, old, &new)).transpose()?;
+        let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
+
+        let mut version = describe_version(&new);
+        let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
+        warnings.extend(self.undeployed(&activation)?);
+        let summary = if is_changed && request.dry_run {
+            let mut draft = pipeline.as_deref().cloned().unwrap_or_default();
+            draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
+            (version.number, version.created) = (draft.current, clock::wall());
+            draft.versions.insert(draft.current, version);
+            (draft.description, draft.settings) = (activation.description, activation.settings);
+            draft.next_time = activation.next_time;
+            self.summary(&name, &draft)
+        } else {
+            if is_changed {
+                let _guard = self.blobs.lock_for_run_start(&new)?;
+                version.template = template::store(&self.blobs, &new)?;
+                activation.version = NewVersion::Deployed(version);
+                self.change(&name, PipelineChange::Activate(activation))?;
+            }
+            self.summary(&name, &*self.find(&name)?)
+        };
+        Ok(v1::DeployPipelineResponse {
+            pipeline: Some(summary),
+            is_changed,
+            changes: changes.unwrap_or_default(),
+            kept_parameters: kept.iter().map(|(name, value)| named_value(name, value)).collect(),
+            warnings,
+        })
+    }
+
+    pub fn roll_back(
+        &self,
+        request: &v1::RollBackPipelineRequest,
+    ) -> Result<v1::RollBackPipelineResponse, Error> {
+        let (name, id) = (&request.name, optional_request_id(&request.request_id)?);
+        let pipeline = self.find(name)?;
+        // A repeated request must not go back twice, or fail because it has reached the first version.
+        if self.driver.read(move |state| state.has_answered(id))? {
+            let pipeline = Some(self.summary(name, &pipeline));
+            return Ok(v1::RollBackPipelineResponse { pipeline, changes: Vec::new() });
+        }
+        let version = match request.version {
+            0 => pipeline.versions.range(..pipeline.current).next_back().map(|(_, it)| it).ok_or_else(|| {
+                let message = format!("{name} has no version before {}", pipeline.current);
+                Error::new(Code::NotFound, message).with_help(format!("dagmar pipeline show {name}"))
+            }),
+            number => (pipeline.versions.get(&number))
+                .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number))),
+        }?;
+        let new = template::load(&self.blobs, version.template, name, id)?;
+        let old = self.load_replaced(name, &pipeline, &mut Vec::new())?;
+        let changes = old.map(|old| changes::between(&self.blobs, &old, &new)).transpose()?;
+        let mut activation = self.activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
+        activation.version = NewVersion::RolledBack(version.number);
+        self.change(name, PipelineChange::Activate(activation))?;
+        let pipeline = Some(self.summary(name, &*self.find(name)?));
+        Ok(v1::RollBackPipelineResponse { pipeline, changes: changes.unwrap_or_default() })
+    }
+
+    /// The template of the current version. Replacing it is the remedy if it is lost.
+    fn load_replaced(
+        &self,
+        name: &str,
+        pipeline: &DeployedPipeline,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Submission>, Error> {
+        let digest = pipeline.current_version().template;
+        match template::load(&self.blobs, digest, name, RequestId::default()) {
+            Err(error) if error.code == Code::FilesMissing => {
+                warnings.push(format!("{error}, so its parameters are not kept"));
+                Ok(None)
+            }
+            loaded => loaded.map(Some),
+        }
+    }
+
+    /// A checked activation of this graph, whose version the caller fills in.
+    fn activation(
+        &self,
+        name: &str,
+        pipeline: Option<&DeployedPipeline>,
+        graph: &Graph,
+        request: RequestId,
+    ) -> Result<Activation, Error> {
+        let schedule = graph.settings.cluster_schedule()?;
+        let activation = Activation {
+            request,
+            replaces: pipeline.map(|pipeline| pipeline.current),
+            version: NewVersion::Deployed(PipelineVersion::default()),
+            description: graph.description.chars().take(DESCRIPTION_CHARS_MAX).collect(),
+            settings: graph.settings.clone(),
+            children: Vec::new(),
+            next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
+        };
+        let (name, checked) = (name.to_owned(), activation.clone());
+        let check = move |state: &State| state.deployments().check_activation(&name, &checked);
+        self.driver.read(check)?.map_err(refusal_error)?;
+        Ok(activation)
+    }
+
+    /// Warns about the pipelines that a version depends on, and that do not exist yet.
+    fn undeployed(&self, activation: &Activation) -> Result<Vec<String>, Error> {
+        let mut names = [&activation.settings.triggers.success[..], &activation.children].concat();
+        let names = self.driver.read(move |state| {
+            names.retain(|name| state.deployments().get(name).is_none());
+            names
+        })?;
+        Ok(names.iter().map(|name| format!("pipeline {name} is not deployed yet")).collect())
+    }
+}
+
+fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
+    let name = if requested.is_empty() { graph.name.clone() } else { requested };
+    if is_pipeline_name(&name) {
+        return Ok(name);
+    }
+    Err(Error::new(Code::Usage, format!("cannot deploy a pipeline as \"{}\"", sanitize(&name)))
+        .with_detail(PIPELINE_NAME_RULE)
+        .with_help("set `name` in the pipeline, or pass --name"))
+}
+
+/// Many projects have a pipeline of the same name. Only a repository identifies a project: its
+/// directory differs from one checkout to the next.
+fn check_same_project(
+    name: &str,
+    pipeline: &DeployedPipeline,
+    new: &Submission,
+    replaces: bool,
+) -> Result<(), Error> {
+    let (old, new) = (pipeline.current_version(), describe_version(new));
+    if replaces || !old.has_remote || !new.has_remote || old.project == new.project {
+        return Ok(());
+    }
+    Err(Error::new(Code::Usage, format!("{name} was deployed from another project, {}", old.project))
+        .with_help("dagmar deploy FILE --name OTHER    keeps both")
+        .with_help("dagmar deploy FILE --replace"))
+}
+
+fn describe_version(submission: &Submission) -> PipelineVersion {
+    let context = &submission.context;
+    let identity = context.identity_of(context.snapshot()).filter(|it| !it.identifier.is_empty());
+    let Submitter { name, role } = context.submitter.clone().unwrap_or_default();
+    PipelineVersion {
+        author: (name, role),
+        commit: identity.map(|it| sanitize(&it.identifier)).unwrap_or_default(),
+        is_dirty: identity.is_some_and(|it| !it.dependable),
+        has_remote: identity.is_some_and(|it| !it.url.is_empty()),
+        project: context.project.clone(),
+        file: context.pipeline_file.clone(),
+        ..PipelineVersion::default()
+    }
+}
+
+/// Carries the values that earlier deployments have set over to a new one, and returns them.
+fn keep_parameters(
+    old: Option<&Submission>,
+    new: &mut Submission,
+    graph: &Graph,
+    unset: &[String],
+) -> Result<Vec<(Arc<str>, Value)>, Error> {
+    let Some(old) = old else { return Ok(Vec::new()) };
+    let declares = |graph: &Graph, name: &str| graph.parameters.iter().any(|it| it.name == name);
+    let is_explicit = |it: &Submission, name: &str| it.context.explicit_parameters.iter().any(|it| it == name);
+    if let Some(name) = unset.iter().find(|name| !is_explicit(old, name) && !declares(graph, name)) {
+        return Err(Error::new(Code::Usage, format!("cannot unset {}: no such parameter", sanitize(name))));
+    }
+    let old_graph = old.decode_graph()?;
+    let is_kept = |name: &str| {
+        let was_removed = declares(&old_graph, name) && !declares(graph, name);
+        is_explicit(old, name)
+            && !(is_explicit(new, name) || was_removed || graph.settings.binds(name))
+            && !unset.iter().any(|it| it == name)
+    };
+    let kept: Vec<_> = old.parameters.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
+    let inherited = &[&new.parameters[..], &kept].concat();
+    new.parameters = start::merge(graph, ParameterSources { inherited, ..Default::default() })
+        .map_err(|error| error.with_help("set a kept value again with -p, or drop it with --unset"))?;
+    new.context.explicit_parameters.extend(kept.iter().map(|(name, _)| name.to_string()));
+    Ok(kept)
+}
+
+/// A trigger has nobody to ask for a missing value, and every run has its own logical time.
+fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
+    let settings = &graph.settings;
+    if let Some((name, _)) = template.parameters.iter().find(|(name, _)| {
+        settings.partition.as_ref().is_some_and(|it| it.parameter_names().contains(&name.to_string()))
+    }) {
+        return Err(Error::new(Code::Usage, format!("a deployment cannot fix {name}: each run has its own"))
+            .with_help(format!("dagmar run NAME -p {name}=…    after the deployment")));
+    }
+    let is_supplied = |name: &str| {
+        settings.triggers.is_empty()
+            || settings.binds(name)
+            || (name == OBJECT_PARAMETER && settings.triggers.objects.is_some())
+    };
+    start::check_complete(graph, &template.parameters, &is_supplied)
+        .map_err(|error| error.with_detail("runs that `on` triggers cannot start without it"))
+}

@@ -1,0 +1,224 @@
+//! The launcher: the leader's thread that proposes scheduled times and submits due runs.
+//!
+//! It remembers nothing that matters. The state drops whatever it proposes twice or too late.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
+use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::deployment::{Launch, ON_TIME, PipelineChange};
+use dagmar_coordinator_core::effect::Reply;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+
+use super::{Pipelines, template};
+use crate::background::run_sinks::RunSinks;
+use crate::raft::handle::WatchFilter;
+use crate::raft::peers::{LeaderLocation, Roster};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Concurrent submissions share entries of the log.
+const THREADS_MAX: usize = 16;
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// A running launcher. Dropping it stops its thread.
+pub struct Launcher {
+    _stop: Sender<()>,
+}
+
+impl Launcher {
+    /// `roster` is None for a coordinator without peers.
+    pub fn start(
+        pipelines: Arc<Pipelines>,
+        woken: Receiver<()>,
+        roster: Option<Arc<Roster>>,
+        run_sinks: RunSinks,
+    ) -> io::Result<Launcher> {
+        let (stop, stopped) = bounded(0);
+        let (backoffs, last_time) = (BTreeMap::new(), None);
+        let work = LauncherThread { pipelines, roster, run_sinks, backoffs, last_time };
+        let serve = move || work.serve(&woken, &stopped);
+        std::thread::Builder::new().name("launcher".to_owned()).spawn(serve)?;
+        Ok(Launcher { _stop: stop })
+    }
+}
+
+struct LauncherThread {
+    pipelines: Arc<Pipelines>,
+    roster: Option<Arc<Roster>>,
+    run_sinks: RunSinks,
+    /// The pipelines whose last launch has failed.
+    backoffs: BTreeMap<Arc<str>, Backoff>,
+    /// The time of the last round of this leadership.
+    last_time: Option<WallTime>,
+}
+
+struct Backoff {
+    version: u32,
+    delay: Duration,
+    until: Instant,
+}
+
+impl LauncherThread {
+    fn serve(mut self, woken: &Receiver<()>, stopped: &Receiver<()>) {
+        let Ok(events) = self.pipelines.driver.watch(WatchFilter::Lifecycle) else { return };
+        let mut timeout = Duration::ZERO;
+        loop {
+            select! {
+                recv(stopped) -> _ => return,
+                recv(events) -> event => if event.is_err() { return },
+                recv(woken) -> _ => {}
+                default(timeout) => {}
+            }
+            events.try_iter().for_each(drop);
+            let has_progressed = self.round().unwrap_or_else(|error| {
+                tracing::debug!("cannot look for due runs: {error}");
+                false
+            });
+            timeout = if has_progressed { Duration::ZERO } else { POLL_INTERVAL };
+        }
+    }
+
+    /// Returns whether the state has changed, so that more may be due.
+    fn round(&mut self) -> Result<bool, Error> {
+        let roster = self.roster.as_ref();
+        if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
+            self.last_time = None;
+            return Ok(false);
+        }
+        let now = trusted_time(clock::wall(), roster.and_then(|roster| roster.quorum_time()));
+        let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
+        let read = move |state: &State| (state.trigger_work(now, may_be_ahead), state.launches());
+        let (work, launches) = self.pipelines.driver.read(read)?;
+        let mut commands = Vec::new();
+        for work in work {
+            match isolated(|| work.commands(now)) {
+                Ok(planned) => commands.extend(planned),
+                Err(error) => self.report(&work.name, &error),
+            }
+        }
+        let has_planned = !commands.is_empty()
+            && self.pipelines.driver.propose_all(commands)?.contains(&Reply::Done);
+        self.last_time = Some(now);
+        Ok(self.launch_all(launches, now)? || has_planned)
+    }
+
+    fn launch_all(&mut self, mut launches: Vec<Launch>, now: WallTime) -> Result<bool, Error> {
+        launches.retain(|launch| {
+            let backoff = self.backoffs.get(&launch.name);
+            backoff.is_none_or(|it| it.version != launch.version || it.until <= Instant::now())
+        });
+        let by_pipeline: Vec<&[Launch]> = launches.chunk_by(|a, b| a.name == b.name).collect();
+        let pipelines = &*self.pipelines;
+        let failures = in_parallel(&by_pipeline, |launches| {
+            let launch = |it: &Launch| Some((it.clone(), isolated(|| pipelines.launch(it, now)).err()?));
+            (launches[0].name.clone(), launches.iter().find_map(launch))
+        });
+        let mut has_progressed = false;
+        for (name, failure) in failures {
+            match failure {
+                Some((launch, error)) => has_progressed |= self.on_failure(launch, &error)?,
+                None => {
+                    self.backoffs.remove(&name);
+                    self.pipelines.launch_errors().remove(&name);
+                    has_progressed = true;
+                }
+            }
+        }
+        Ok(has_progressed)
+    }
+
+    /// Returns whether the launch is out of the way.
+    fn on_failure(&mut self, launch: Launch, error: &Error) -> Result<bool, Error> {
+        if !self.pipelines.driver.read(State::launches)?.contains(&launch) {
+            return Ok(true);
+        }
+        self.report(&launch.name, error);
+        // A run that cannot be retried must not hold up the other partitions. Any other failure
+        // concerns the whole pipeline, whose runs stay due until it is fixed.
+        if launch.retry.is_some() && !error.code.is_transient() {
+            let abandon = PipelineChange::Abandon { ticket: launch.due.ticket };
+            return self.pipelines.change(&launch.name, abandon).map(|_| true);
+        }
+        let previous = self.backoffs.get(&launch.name);
+        let delay = previous.map_or(POLL_INTERVAL, |it| BACKOFF_MAX.min(it.delay * 2));
+        let backoff = Backoff { version: launch.version, delay, until: Instant::now() + delay };
+        self.backoffs.insert(launch.name, backoff);
+        Ok(false)
+    }
+
+    /// Notifies once for each reason.
+    fn report(&self, name: &Arc<str>, error: &Error) {
+        let text = format!("cannot start a run of {name}: {error}");
+        if self.pipelines.launch_errors().insert(name.clone(), text.clone()).as_ref() != Some(&text) {
+            tracing::warn!("{text}");
+            self.run_sinks.notify_event("pipeline.blocked", &text);
+        }
+    }
+}
+
+impl Pipelines {
+    fn launch(&self, launch: &Launch, now: WallTime) -> Result<(), Error> {
+        let mut submission = template::load(&self.blobs, launch.template, &launch.name, new_request_id()?)?;
+        if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
+            && !self.runs.summary(run).is_err_and(|error| error.code == Code::NotFound)
+        {
+            let selection = RetrySelection::Named(steps.iter().cloned().collect());
+            let request = RetryRequest {
+                source: RetrySource::Latest(Some(DueTicket { ticket: launch.due.ticket, backfill })),
+                submitter: submission.context.submitter,
+                ..RetryRequest::recorded(run.clone(), submission.request, selection)
+            };
+            return self.runs.retry(request, StartMode::Detached).map(drop);
+        }
+        let graph = submission.decode_graph()?;
+        launch.prepare(&mut submission, &graph, now)?;
+        let run = self.runs.submit(submission.into())?.run;
+        tracing::info!(%run, "started a run of a deployed pipeline");
+        Ok(())
+    }
+}
+
+/// This host's time, unless it is far from the time that a majority of coordinators has reached.
+fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
+    agreed.filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0).unwrap_or(local)
+}
+
+/// The results are in any order.
+fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let (next, (sender, results)) = (std::sync::atomic::AtomicUsize::new(0), unbounded());
+    let serve = || {
+        while let Some(item) = items.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
+            let _ = sender.send(work(item));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..items.len().min(THREADS_MAX) {
+            // This thread does the work of one that cannot start.
+            let _ = std::thread::Builder::new().name("launcher".to_owned()).spawn_scoped(scope, serve);
+        }
+        serve();
+    });
+    results.try_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_far_from_the_majority_is_not_trusted() {
+        let (now, minute) = (WallTime(1 << 50), ON_TIME);
+        assert_eq!(trusted_time(now, None), now);
+        assert_eq!(trusted_time(now.plus(minute), Some(now)), now.plus(minute));
+        assert_eq!(trusted_time(now.plus(minute).plus(minute), Some(now)), now);
+        assert_eq!(trusted_time(now.minus(minute).minus(minute), Some(now)), now);
+    }
+}

@@ -1,0 +1,190 @@
+//! Runs of deployed pipelines that somebody asks for by name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::context::{RunDeployment, Submitter, TriggerKind};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_common::partition::PartitionNo;
+use dagmar_common::record::Submission;
+use dagmar_common::value::Value;
+use dagmar_common::{logical_time, parameter};
+use dagmar_compiler::{ParameterDeclarations, ParameterSources, Severity, initial_values};
+use dagmar_daemon::clock;
+use dagmar_proto::v1;
+
+use super::{Pipelines, optional_request_id, template};
+
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
+
+impl Pipelines {
+    pub fn start(
+        &self,
+        request: v1::StartPipelineRequest,
+        submitter: Submitter,
+    ) -> Result<v1::StartPipelineResponse, Error> {
+        let keyed_run = keyed_run_id(&request)?;
+        let v1::StartPipelineRequest { name, parameters, idempotency_key, run_id, tag, .. } = request;
+        let arguments = BTreeMap::from_iter(parameters);
+        // First, because the current version may no longer accept these parameters.
+        if let Some(run) = &keyed_run
+            && let Some(response) = self.find_duplicate(run, &arguments)?
+        {
+            return Ok(response);
+        }
+        let texts: Vec<String> = arguments.iter().map(|(name, it)| format!("{name}={it}")).collect();
+        let deployment = RunDeployment {
+            pipeline: name,
+            trigger: TriggerKind::Manual.into(),
+            idempotency_key: keyed_run.is_some().then_some(idempotency_key),
+            arguments: arguments.clone(),
+            ..RunDeployment::default()
+        };
+        let sources = ParameterSources { arguments: &texts, ..ParameterSources::default() };
+        let request = optional_request_id(&request.request_id)?;
+        let mut submission = self.instantiate(deployment, request, sources, None)?;
+        submission.context.submitter = Some(submitter);
+        if !tag.is_empty() {
+            submission.tag = tag;
+        }
+        let named_run = (!run_id.is_empty()).then(|| check_run_id(&run_id)).transpose()?;
+        if let Some(run) = keyed_run.clone().or(named_run) {
+            (submission.run, submission.is_id_generated) = (run, false);
+        }
+        let response = describe(&submission.run, &submission.context);
+        match (self.runs.submit(submission.into()), keyed_run) {
+            (Ok(started), _) => Ok(v1::StartPipelineResponse {
+                run_id: started.run.to_string(),
+                warnings: started.warnings,
+                ..response
+            }),
+            // A concurrent request has won, or the run has been removed since.
+            (Err(error), Some(run)) if error.code == Code::RunIdTaken => {
+                let removed = v1::StartPipelineResponse { is_duplicate: true, ..response };
+                Ok(self.find_duplicate(&run, &arguments)?.unwrap_or(removed))
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// The submission of a run of the current version. `sources` has the values of
+    /// `deployment.arguments`, and `partition` is the default for the pipeline's partition.
+    pub(super) fn instantiate(
+        &self,
+        mut deployment: RunDeployment,
+        request: RequestId,
+        sources: ParameterSources<'_>,
+        partition: Option<&str>,
+    ) -> Result<Submission, Error> {
+        let (name, pipeline) = (deployment.pipeline.clone(), self.find(&deployment.pipeline)?);
+        let version = pipeline.current_version();
+        let mut submission = template::load(&self.blobs, version.template, &name, request)?;
+        let graph = submission.decode_graph()?;
+        let Submission { parameters, context, run, .. } = &mut submission;
+        deployment.arguments.keys().try_for_each(|name| check_known(&graph, parameters, name))?;
+        *parameters = merge(&graph, ParameterSources { inherited: parameters, ..sources })?;
+        if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(partition) {
+            // Of two values with one name, `bind` keeps the later.
+            parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
+        }
+        context.explicit_parameters.extend(deployment.arguments.keys().cloned());
+        logical_time::bind(&graph, parameters, context, clock::wall())?;
+        check_complete(&graph, parameters, &|_| false)?;
+        if let Some((calendar, partition)) = graph.settings.calendar()?.zip(context.partition.as_ref()) {
+            let key = calendar.short_key(PartitionNo(partition.number));
+            *run = RunId::new(&format!("{name}-{key}"));
+        }
+        deployment.version = version.number;
+        context.deployment = Some(deployment);
+        Ok(submission)
+    }
+
+    fn find_duplicate(
+        &self,
+        run: &RunId,
+        arguments: &BTreeMap<String, String>,
+    ) -> Result<Option<v1::StartPipelineResponse>, Error> {
+        let context = match self.runs.run_log(run) {
+            Err(error) if error.code == Code::NotFound => return Ok(None),
+            run_log => run_log?.record.context,
+        };
+        if context.deployment.as_ref().map(|it| &it.arguments) != Some(arguments) {
+            let message = format!("this idempotency key has started {run} with other parameters");
+            return Err(Error::new(Code::RequestReused, message).with_help("use one key for each event"));
+        }
+        Ok(Some(v1::StartPipelineResponse { is_duplicate: true, ..describe(run, &context) }))
+    }
+}
+
+/// A run id is never used twice, so deriving it from the key makes the key idempotent for good.
+fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Error> {
+    let key = &request.idempotency_key;
+    if key.is_empty() {
+        return Ok(None);
+    }
+    if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        let message = format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
+        return Err(Error::new(Code::Usage, message));
+    }
+    if !request.run_id.is_empty() {
+        return Err(Error::new(Code::Usage, "a request cannot have a run id and an idempotency key")
+            .with_help("omit the run id, which is derived from the key"));
+    }
+    let run = format!("{}-{:.16}", request.name, Digest::of(key.as_bytes()));
+    check_run_id(&run).map(Some)
+}
+
+fn describe(run: &RunId, context: &dagmar_common::context::RunContext) -> v1::StartPipelineResponse {
+    v1::StartPipelineResponse {
+        run_id: run.to_string(),
+        version: context.deployment.as_ref().map_or(0, |it| it.version),
+        partition: context.partition.as_ref().map(|it| it.key.clone()).unwrap_or_default(),
+        ..v1::StartPipelineResponse::default()
+    }
+}
+
+/// Refuses a misspelt name, since the caller of a webhook reads no warnings. A pipeline that
+/// declares no parameters accepts any.
+fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Result<(), Error> {
+    let declared = graph.parameters.iter().map(|it| it.name.as_str());
+    let mut known: Vec<&str> = declared.chain(stored.iter().map(|(name, _)| &**name)).collect();
+    known.retain(|name| !parameter::is_hidden(name));
+    known.sort_unstable();
+    known.dedup();
+    if graph.parameters.is_empty() || known.contains(&name) {
+        return Ok(());
+    }
+    Err(Error::new(Code::BadPipeline, format!("the pipeline has no parameter {}", sanitize(name)))
+        .with_detail(format!("its parameters: {}", known.join(", "))))
+}
+
+/// Merges values over the defaults of a graph and checks their types. Some may be missing.
+pub(super) fn merge(
+    graph: &Graph,
+    sources: ParameterSources<'_>,
+) -> Result<Vec<(Arc<str>, Value)>, Error> {
+    let declarations = ParameterDeclarations::of_graph(graph);
+    let initial = initial_values(&declarations, &ParameterSources { allows_missing: true, ..sources });
+    initial.values.ok_or_else(|| {
+        let errors = initial.diagnostics.iter().filter(|it| it.severity == Severity::Error);
+        let invalid = Error::new(Code::BadPipeline, "the parameters are invalid");
+        errors.fold(invalid, |error, found| error.with_detail(found.message.clone()))
+    })
+}
+
+/// Fails if a declared parameter has no value, unless it `may_be_missing`.
+pub(super) fn check_complete(
+    graph: &Graph,
+    values: &[(Arc<str>, Value)],
+    may_be_missing: &dyn Fn(&str) -> bool,
+) -> Result<(), Error> {
+    let mut declared = graph.parameters.iter().map(|parameter| parameter.name.as_str());
+    let is_missing =
+        |name: &&str| !may_be_missing(name) && !values.iter().any(|(other, _)| **other == **name);
+    declared.find(is_missing).map_or(Ok(()), |name| {
+        Err(Error::new(Code::BadPipeline, format!("missing value for parameter {name}"))
+            .with_help(format!("pass `-p {name}=…`, or declare a default")))
+    })
+}

@@ -1,0 +1,185 @@
+//! Templates: the stored submissions from which the runs of a version start.
+//!
+//! The replicated state holds only their digests. The graph is a blob of its own, so versions share
+//! it and garbage collection need not read it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::context::{RunContext, RunDeployment};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::OBJECT_PARAMETER;
+use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::logical_time;
+use dagmar_common::record::{RunRecord, Submission};
+use dagmar_common::value::Value;
+use dagmar_runs::blobs::follow_snapshots;
+use dagmar_storage::references::References;
+use dagmar_storage::regular_file;
+
+use crate::grpc::blobs::ClusterBlobs;
+use crate::raft::handle::DriverHandle;
+
+const VERSION: u16 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+struct Template {
+    graph: Digest,
+    tag: String,
+    parameters: Vec<(Arc<str>, Value)>,
+    context: RunContext,
+}
+
+impl Template {
+    fn encode(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        encoding::encode_into(self, &mut body);
+        envelope::seal(EnvelopeKind::PipelineTemplate, VERSION, &body)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Error> {
+        let damaged = |reason: String| {
+            Error::new(Code::Damaged, "cannot read the stored version of the pipeline")
+                .with_detail(reason)
+        };
+        let (_, body) = envelope::open(EnvelopeKind::PipelineTemplate, VERSION, bytes)
+            .map_err(|error| damaged(error.to_string()))?;
+        encoding::decode(body).map_err(|error| damaged(error.to_string()))
+    }
+}
+
+/// Returns when the template is durable.
+pub(super) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Digest, Error> {
+    let Submission { graph, tag, parameters, context, .. } = submission.clone();
+    let template = Template { graph: Digest::of(&graph), tag, parameters, context };
+    let bytes = template.encode();
+    let digest = Digest::of(&bytes);
+    blobs.store_own(&mut |sink| {
+        sink.put_bytes(template.graph, graph.to_vec())?;
+        sink.put_bytes(digest, bytes.clone())
+    })?;
+    Ok(digest)
+}
+
+/// Loads a template as a submission, whose generated id follows from `name` and `request`.
+pub(super) fn load(
+    blobs: &ClusterBlobs,
+    template: Digest,
+    name: &str,
+    request: RequestId,
+) -> Result<Submission, Error> {
+    let is_lost = |error: Error| match error.code {
+        Code::NotFound | Code::Damaged => {
+            Error::new(Code::FilesMissing, format!("the stored version of {name} is lost"))
+                .with_detail(error.message)
+                .with_help("deploy the pipeline again")
+        }
+        _ => error,
+    };
+    let template = read(blobs, template).and_then(|bytes| Template::decode(&bytes));
+    let Template { graph, tag, parameters, context } = template.map_err(is_lost)?;
+    Ok(Submission {
+        request,
+        run: RunId::new(&format!("{name}-{:.8}", Digest::of(&request.0.to_be_bytes()))),
+        is_id_generated: true,
+        tag,
+        graph: read(blobs, graph).map_err(is_lost)?.into(),
+        parameters,
+        context,
+    })
+}
+
+fn read(blobs: &ClusterBlobs, blob: Digest) -> Result<Vec<u8>, Error> {
+    regular_file::read(blobs.open_file(blob)?, u32::MAX.into())
+        .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
+}
+
+/// Follows what the kept versions of all pipelines refer to.
+pub fn follow_all(
+    driver: &DriverHandle,
+    blobs: &ClusterBlobs,
+    references: &mut References<'_>,
+) -> Result<(), Error> {
+    let templates: BTreeSet<Digest> = driver.read(|state| {
+        let versions = state.deployments().iter().flat_map(|(_, it)| it.versions.values());
+        versions.map(|version| version.template).collect()
+    })?;
+    for digest in templates {
+        references.blob(digest);
+        let template = match read(blobs, digest) {
+            Err(error) if error.code == Code::NotFound => continue,
+            bytes => Template::decode(&bytes?)?,
+        };
+        references.blob(template.graph);
+        references.values(&template.parameters)?;
+        follow_snapshots(references, &template.context)?;
+    }
+    Ok(())
+}
+
+/// The current version of a run's pipeline, with the run's own arguments and logical time.
+pub fn latest_for(
+    driver: &DriverHandle,
+    blobs: &ClusterBlobs,
+    record: &RunRecord,
+    deployment: &RunDeployment,
+) -> Result<Submission, Error> {
+    let pipeline = super::find(driver, &deployment.pipeline)?;
+    let version = pipeline.current_version();
+    let mut submission = load(blobs, version.template, &deployment.pipeline, RequestId::default())?;
+    let graph = submission.decode_graph()?;
+    let is_own = |name: &str| {
+        deployment.arguments.contains_key(name)
+            || (name == OBJECT_PARAMETER && deployment.object.is_some())
+    };
+    let mut own: Vec<_> = record.initial_parameters.iter().filter(|(it, _)| is_own(it)).cloned().collect();
+    let partition = graph.settings.partition.as_ref().zip(record.context.partition.as_ref());
+    own.extend(partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key))));
+    let Submission { parameters, context, .. } = &mut submission;
+    context.explicit_parameters.extend(own.iter().map(|(name, _)| name.to_string()));
+    // Of two values with one name, `bind` keeps the later.
+    parameters.extend(own);
+    context.scheduled_time = record.context.scheduled_time;
+    context.deployment = Some(RunDeployment { version: version.number, ..deployment.clone() });
+    logical_time::bind(&graph, parameters, context, record.submitted_at)?;
+    if context.partition != record.context.partition {
+        let (run, number) = (&record.run_id, version.number);
+        return Err(Error::new(Code::Usage, format!("version {number} has other partitions than {run}"))
+            .with_help(format!("dagmar run {}    starts a new run", deployment.pipeline)));
+    }
+    super::start::check_complete(&graph, parameters, &|_| false).map(|()| submission)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn template() -> Template {
+        Template {
+            graph: Digest([7; 32]),
+            tag: "t".to_owned(),
+            parameters: vec![("n".into(), Value::infer("1"))],
+            context: RunContext { pipeline_name: "p".to_owned(), ..RunContext::default() },
+        }
+    }
+
+    #[test]
+    fn stored_form_is_stable() {
+        let body = [&[7; 32][..], b"\x01t\x01\x01n\x011\x03\x22\x01p"].concat();
+        assert_eq!(template().encode(), envelope::seal(EnvelopeKind::PipelineTemplate, 1, &body));
+    }
+
+    #[test]
+    fn every_flipped_byte_is_detected() {
+        let bytes = template().encode();
+        assert_eq!(Template::decode(&bytes), Ok(template()));
+        for index in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[index] ^= 1;
+            assert_eq!(Template::decode(&damaged).unwrap_err().code, Code::Damaged);
+        }
+    }
+}
