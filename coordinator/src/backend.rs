@@ -9,9 +9,9 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::context::RunDeployment;
-use dagmar_common::record::RunRecord;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunRecord;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_integrations::destinations::Destinations;
@@ -141,7 +141,11 @@ impl RunBackend for ClusterBackend {
         }
     }
 
-    fn latest_version(&self, record: &RunRecord, deployment: &RunDeployment) -> Result<Submission, Error> {
+    fn latest_version(
+        &self,
+        record: &RunRecord,
+        deployment: &RunDeployment,
+    ) -> Result<Submission, Error> {
         template::latest_for(&self.live.handle, &self.blobs, record, deployment)
     }
 

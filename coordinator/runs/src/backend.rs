@@ -4,8 +4,8 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::record::RunRecord;
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunRecord;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
@@ -58,7 +58,11 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     }
 
     /// The current version of a run's deployed pipeline, with the run's arguments and logical time.
-    fn latest_version(&self, _record: &RunRecord, deployment: &RunDeployment) -> Result<Submission, Error> {
+    fn latest_version(
+        &self,
+        _record: &RunRecord,
+        deployment: &RunDeployment,
+    ) -> Result<Submission, Error> {
         let message = format!("the versions of {} are kept by a coordinator", deployment.pipeline);
         Err(Error::new(Code::Usage, message).with_help("select its cluster with --on"))
     }

@@ -21,8 +21,8 @@ use dagmar_storage::{BLOB_RETENTION, BlobSource};
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::archive_mirror::POLL_INTERVAL;
 use crate::background::retention;
-use crate::pipelines::template;
 use crate::background::tombstones::Tombstone;
+use crate::pipelines::template;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 

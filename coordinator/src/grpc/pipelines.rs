@@ -18,7 +18,8 @@ pub struct PipelineGrpc(Arc<Pipelines>);
 
 impl PipelineGrpc {
     pub fn server(pipelines: Arc<Pipelines>) -> PipelineServiceServer<PipelineGrpc> {
-        PipelineServiceServer::new(PipelineGrpc(pipelines)).max_decoding_message_size(REQUEST_BYTES_MAX)
+        PipelineServiceServer::new(PipelineGrpc(pipelines))
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     async fn call<T: Send + 'static, R: Send + 'static>(
@@ -26,7 +27,8 @@ impl PipelineGrpc {
         request: Request<T>,
         method: impl FnOnce(&Pipelines, T, Submitter) -> Result<R, Error> + Send + 'static,
     ) -> Result<Response<R>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()).submitter(), request.into_inner());
+        let (caller, request) =
+            (Caller::of(request.extensions()).submitter(), request.into_inner());
         let call = move |pipelines: &Pipelines| isolated(|| method(pipelines, request, caller));
         blocking(&self.0, call).await.map(Response::new)
     }
@@ -34,44 +36,84 @@ impl PipelineGrpc {
 
 #[tonic::async_trait]
 impl PipelineService for PipelineGrpc {
-    async fn deploy_pipeline(&self, request: Request<v1::DeployPipelineRequest>) -> Result<Response<v1::DeployPipelineResponse>, Status> {
+    async fn deploy_pipeline(
+        &self,
+        request: Request<v1::DeployPipelineRequest>,
+    ) -> Result<Response<v1::DeployPipelineResponse>, Status> {
         self.call(request, Pipelines::deploy).await
     }
 
-    async fn list_pipelines(&self, request: Request<v1::ListPipelinesRequest>) -> Result<Response<v1::ListPipelinesResponse>, Status> {
+    async fn list_pipelines(
+        &self,
+        request: Request<v1::ListPipelinesRequest>,
+    ) -> Result<Response<v1::ListPipelinesResponse>, Status> {
         self.call(request, |it, request, _| it.list(request)).await
     }
 
-    async fn get_pipeline(&self, request: Request<v1::GetPipelineRequest>) -> Result<Response<v1::GetPipelineResponse>, Status> {
+    async fn get_pipeline(
+        &self,
+        request: Request<v1::GetPipelineRequest>,
+    ) -> Result<Response<v1::GetPipelineResponse>, Status> {
         self.call(request, |it, request, _| it.get(&request)).await
     }
 
-    async fn start_pipeline(&self, request: Request<v1::StartPipelineRequest>) -> Result<Response<v1::StartPipelineResponse>, Status> {
+    async fn start_pipeline(
+        &self,
+        request: Request<v1::StartPipelineRequest>,
+    ) -> Result<Response<v1::StartPipelineResponse>, Status> {
         self.call(request, Pipelines::start).await
     }
 
-    async fn pause_pipeline(&self, request: Request<v1::PausePipelineRequest>) -> Result<Response<v1::PausePipelineResponse>, Status> {
-        self.call(request, |it, request, caller| { let pipeline = it.pause(&request.name, request.paused.then_some(caller))?; Ok(v1::PausePipelineResponse { pipeline: Some(pipeline) }) }).await
+    async fn pause_pipeline(
+        &self,
+        request: Request<v1::PausePipelineRequest>,
+    ) -> Result<Response<v1::PausePipelineResponse>, Status> {
+        self.call(request, |it, request, caller| {
+            let pipeline = it.pause(&request.name, request.paused.then_some(caller))?;
+            Ok(v1::PausePipelineResponse { pipeline: Some(pipeline) })
+        })
+        .await
     }
 
-    async fn roll_back_pipeline(&self, request: Request<v1::RollBackPipelineRequest>) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
+    async fn roll_back_pipeline(
+        &self,
+        request: Request<v1::RollBackPipelineRequest>,
+    ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
         self.call(request, |it, request, _| it.roll_back(&request)).await
     }
 
-    async fn remove_pipeline(&self, request: Request<v1::RemovePipelineRequest>) -> Result<Response<v1::RemovePipelineResponse>, Status> {
+    async fn remove_pipeline(
+        &self,
+        request: Request<v1::RemovePipelineRequest>,
+    ) -> Result<Response<v1::RemovePipelineResponse>, Status> {
         self.call(request, |it, request, _| it.remove(&request.name)).await
     }
 
-    async fn create_backfill(&self, request: Request<v1::CreateBackfillRequest>) -> Result<Response<v1::CreateBackfillResponse>, Status> {
+    async fn create_backfill(
+        &self,
+        request: Request<v1::CreateBackfillRequest>,
+    ) -> Result<Response<v1::CreateBackfillResponse>, Status> {
         self.call(request, |it, request, caller| it.create_backfill(&request, caller)).await
     }
 
-    async fn list_backfills(&self, request: Request<v1::ListBackfillsRequest>) -> Result<Response<v1::ListBackfillsResponse>, Status> {
-        self.call(request, |it, request, _| { Ok(v1::ListBackfillsResponse { backfills: it.list_backfills(&request.pipeline)? }) }).await
+    async fn list_backfills(
+        &self,
+        request: Request<v1::ListBackfillsRequest>,
+    ) -> Result<Response<v1::ListBackfillsResponse>, Status> {
+        self.call(request, |it, request, _| {
+            Ok(v1::ListBackfillsResponse { backfills: it.list_backfills(&request.pipeline)? })
+        })
+        .await
     }
 
-    async fn update_backfill(&self, request: Request<v1::UpdateBackfillRequest>) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
-        self.call(request, |it, request, _| { let backfill = it.update_backfill(request.id, request.state())?; Ok(v1::UpdateBackfillResponse { backfill: Some(backfill) }) }).await
+    async fn update_backfill(
+        &self,
+        request: Request<v1::UpdateBackfillRequest>,
+    ) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
+        self.call(request, |it, request, _| {
+            let backfill = it.update_backfill(request.id, request.state())?;
+            Ok(v1::UpdateBackfillResponse { backfill: Some(backfill) })
+        })
+        .await
     }
-
 }

@@ -35,8 +35,14 @@ impl Pipelines {
         let (first, last) = range.clone().next().zip(range.clone().next_back()).unwrap_or_default();
         let current = calendar.containing(clock::wall());
         if last > current {
-            return Err(Error::new(Code::Usage, format!("{} is in the future", calendar.key(last)))
-                .with_detail(format!("the last complete partition is {}", calendar.key(current.previous()))));
+            return Err(Error::new(
+                Code::Usage,
+                format!("{} is in the future", calendar.key(last)),
+            )
+            .with_detail(format!(
+                "the last complete partition is {}",
+                calendar.key(current.previous())
+            )));
         }
         if request.max_runs > MAX_RUNS_MAX {
             let message = format!("a backfill can have at most {MAX_RUNS_MAX} runs at once");
@@ -61,16 +67,20 @@ impl Pipelines {
             author: author.name,
         };
         let selected = range.filter(|number| plan.filter.selects(pipeline.latest_run(*number)));
-        let partitions: Vec<_> = selected.map(|it| partition_status(&pipeline, &calendar, it)).collect();
+        let partitions: Vec<_> =
+            selected.map(|it| partition_status(&pipeline, &calendar, it)).collect();
         let mut warnings = Vec::new();
         if last == current {
             warnings.push(format!("{} has not ended yet", calendar.key(last)));
         }
         if pipeline.paused_by.is_some() {
-            warnings.push(format!("{name} is paused; runs start after `dagmar pipeline resume {name}`"));
+            warnings.push(format!(
+                "{name} is paused; runs start after `dagmar pipeline resume {name}`"
+            ));
         }
         // After the first attempt of a repeated request, nothing may be left to select.
-        let is_needed = !partitions.is_empty() || self.driver.read(move |it| it.has_answered(id))?;
+        let is_needed =
+            !partitions.is_empty() || self.driver.read(move |it| it.has_answered(id))?;
         let mut backfill = None;
         if is_needed && !request.dry_run {
             let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
@@ -95,13 +105,20 @@ impl Pipelines {
         Ok(backfills)
     }
 
-    pub fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error> {
+    pub fn update_backfill(
+        &self,
+        id: u64,
+        state: v1::BackfillState,
+    ) -> Result<v1::Backfill, Error> {
         let state = match state {
             v1::BackfillState::Running => BackfillState::Running,
             v1::BackfillState::Paused => BackfillState::Paused,
             v1::BackfillState::Cancelled => BackfillState::Cancelled,
             v1::BackfillState::Unspecified | v1::BackfillState::Finished => {
-                return Err(Error::new(Code::Usage, "the state must be running, paused or cancelled"));
+                return Err(Error::new(
+                    Code::Usage,
+                    "the state must be running, paused or cancelled",
+                ));
             }
         };
         self.change(&self.backfill(id)?.pipeline, PipelineChange::UpdateBackfill { id, state })?;
@@ -119,7 +136,10 @@ impl Pipelines {
 
 fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String>, Error> {
     if steps.len() > STEPS_MAX {
-        return Err(Error::new(Code::Usage, format!("a backfill can name at most {STEPS_MAX} steps")));
+        return Err(Error::new(
+            Code::Usage,
+            format!("a backfill can name at most {STEPS_MAX} steps"),
+        ));
     }
     let parse = |step: &String| {
         let path = parse_step_path(step)?;
@@ -127,15 +147,22 @@ fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String
             let root = graph.root();
             let names = root.nodes().filter(|it| !root.kind(*it).is_terminal()).take(STEPS_MAX);
             let names: Vec<&str> = names.map(|node| root.name(node)).collect();
-            return Err(Error::new(Code::NotFound, format!("{name} has no step {}", format_step_path(&path)))
-                .with_detail(format!("its steps: {}", names.join(", "))));
+            return Err(Error::new(
+                Code::NotFound,
+                format!("{name} has no step {}", format_step_path(&path)),
+            )
+            .with_detail(format!("its steps: {}", names.join(", "))));
         }
         Ok(path)
     };
     steps.iter().map(parse).collect()
 }
 
-pub(super) fn describe(name: &str, pipeline: &DeployedPipeline, backfill: &Backfill) -> v1::Backfill {
+pub(super) fn describe(
+    name: &str,
+    pipeline: &DeployedPipeline,
+    backfill: &Backfill,
+) -> v1::Backfill {
     let plan = &backfill.plan;
     let state = match backfill.state {
         BackfillState::Running => v1::BackfillState::Running,

@@ -63,7 +63,9 @@ fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> V
         _ => format!("changed {kind} {name}"),
     });
     let mut lines: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
-    lines.extend(Some(all.count()).filter(|more| *more > 0).map(|it| format!("and {it} more {kind}s")));
+    lines.extend(
+        Some(all.count()).filter(|more| *more > 0).map(|it| format!("and {it} more {kind}s")),
+    );
     lines
 }
 
@@ -76,7 +78,10 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         format!("{} to {}", events.join(", "), rule.notifier)
     });
     let entries = [
-        ("partition", partition.as_ref().map(|it| format!("{}, every {}", it.name, it.period.as_str()))),
+        (
+            "partition",
+            partition.as_ref().map(|it| format!("{}, every {}", it.name, it.period.as_str())),
+        ),
         ("partition.from", calendar.map(|it| it.key(it.partitioning().first))),
         ("partition.time_zone", partition.as_ref().map(|it| it.time_zone.clone())),
         ("on.schedule", schedule.map(|it| it.cron.clone())),
@@ -117,8 +122,14 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Task(number) => task = Some(graph.task(number)),
                 NodeKind::Composite(number) => {
                     let composite = graph.composite(number);
-                    let named = composite.branches().iter().map(|it| (it.body, format!("{path}[{}].", it.name)));
-                    let bodies = composite.sections().into_iter().filter(|_| composite.branches().is_empty());
+                    let named = composite
+                        .branches()
+                        .iter()
+                        .map(|it| (it.body, format!("{path}[{}].", it.name)));
+                    let bodies = composite
+                        .sections()
+                        .into_iter()
+                        .filter(|_| composite.branches().is_empty());
                     open.extend(named.chain(bodies.map(|body| (body, format!("{path}.")))));
                 }
                 _ => {}
@@ -146,7 +157,10 @@ fn services(context: &RunContext) -> impl PartialEq {
     (executor, run_log_store, catalog, secrets, tracker, notifier)
 }
 
-fn files(blobs: &dyn BlobSource, context: &RunContext) -> Result<BTreeMap<String, FileState>, Error> {
+fn files(
+    blobs: &dyn BlobSource,
+    context: &RunContext,
+) -> Result<BTreeMap<String, FileState>, Error> {
     let Some(root) = context.snapshot() else { return Ok(BTreeMap::new()) };
     let snapshot = code_snapshot::load(blobs, root)?;
     let states = snapshot.entries().iter().map(|it| (display_path(&it.path), state_of(it)));

@@ -28,7 +28,8 @@ impl Pipelines {
         request: v1::DeployPipelineRequest,
         author: Submitter,
     ) -> Result<v1::DeployPipelineResponse, Error> {
-        let mut new = submit_yaml::compile_template(request.submission.unwrap_or_default(), author)?;
+        let mut new =
+            submit_yaml::compile_template(request.submission.unwrap_or_default(), author)?;
         let graph = new.decode_graph()?;
         graph.settings.validate()?;
         let name = pipeline_name(request.name, &graph)?;
@@ -45,7 +46,8 @@ impl Pipelines {
         let kept = keep_parameters(old.as_ref(), &mut new, &graph, unset)?;
         check_startable(&graph, &new)?;
         self.destinations.check(&new.context)?;
-        let changes = old.as_ref().map(|old| changes::between(&self.blobs, old, &new)).transpose()?;
+        let changes =
+            old.as_ref().map(|old| changes::between(&self.blobs, old, &new)).transpose()?;
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
 
         let mut version = describe_version(&new);
@@ -89,10 +91,16 @@ impl Pipelines {
             return Ok(v1::RollBackPipelineResponse { pipeline, changes: Vec::new() });
         }
         let version = match request.version {
-            0 => pipeline.versions.range(..pipeline.current).next_back().map(|(_, it)| it).ok_or_else(|| {
-                let message = format!("{name} has no version before {}", pipeline.current);
-                Error::new(Code::NotFound, message).with_help(format!("dagmar pipeline show {name}"))
-            }),
+            0 => pipeline
+                .versions
+                .range(..pipeline.current)
+                .next_back()
+                .map(|(_, it)| it)
+                .ok_or_else(|| {
+                    let message = format!("{name} has no version before {}", pipeline.current);
+                    Error::new(Code::NotFound, message)
+                        .with_help(format!("dagmar pipeline show {name}"))
+                }),
             number => (pipeline.versions.get(&number))
                 .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number))),
         }?;
@@ -180,9 +188,12 @@ fn check_same_project(
     if replaces || !old.has_remote || !new.has_remote || old.project == new.project {
         return Ok(());
     }
-    Err(Error::new(Code::Usage, format!("{name} was deployed from another project, {}", old.project))
-        .with_help("dagmar deploy FILE --name OTHER    keeps both")
-        .with_help("dagmar deploy FILE --replace"))
+    Err(Error::new(
+        Code::Usage,
+        format!("{name} was deployed from another project, {}", old.project),
+    )
+    .with_help("dagmar deploy FILE --name OTHER    keeps both")
+    .with_help("dagmar deploy FILE --replace"))
 }
 
 fn describe_version(submission: &Submission) -> PipelineVersion {
@@ -209,9 +220,14 @@ fn keep_parameters(
 ) -> Result<Vec<(Arc<str>, Value)>, Error> {
     let Some(old) = old else { return Ok(Vec::new()) };
     let declares = |graph: &Graph, name: &str| graph.parameters.iter().any(|it| it.name == name);
-    let is_explicit = |it: &Submission, name: &str| it.context.explicit_parameters.iter().any(|it| it == name);
-    if let Some(name) = unset.iter().find(|name| !is_explicit(old, name) && !declares(graph, name)) {
-        return Err(Error::new(Code::Usage, format!("cannot unset {}: no such parameter", sanitize(name))));
+    let is_explicit =
+        |it: &Submission, name: &str| it.context.explicit_parameters.iter().any(|it| it == name);
+    if let Some(name) = unset.iter().find(|name| !is_explicit(old, name) && !declares(graph, name))
+    {
+        return Err(Error::new(
+            Code::Usage,
+            format!("cannot unset {}: no such parameter", sanitize(name)),
+        ));
     }
     let old_graph = old.decode_graph()?;
     let is_kept = |name: &str| {
@@ -223,7 +239,9 @@ fn keep_parameters(
     let kept: Vec<_> = old.parameters.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
     let inherited = &[&new.parameters[..], &kept].concat();
     new.parameters = start::merge(graph, ParameterSources { inherited, ..Default::default() })
-        .map_err(|error| error.with_help("set a kept value again with -p, or drop it with --unset"))?;
+        .map_err(|error| {
+            error.with_help("set a kept value again with -p, or drop it with --unset")
+        })?;
     new.context.explicit_parameters.extend(kept.iter().map(|(name, _)| name.to_string()));
     Ok(kept)
 }
@@ -232,10 +250,16 @@ fn keep_parameters(
 fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
     let settings = &graph.settings;
     if let Some((name, _)) = template.parameters.iter().find(|(name, _)| {
-        settings.partition.as_ref().is_some_and(|it| it.parameter_names().contains(&name.to_string()))
+        settings
+            .partition
+            .as_ref()
+            .is_some_and(|it| it.parameter_names().contains(&name.to_string()))
     }) {
-        return Err(Error::new(Code::Usage, format!("a deployment cannot fix {name}: each run has its own"))
-            .with_help(format!("dagmar run NAME -p {name}=…    after the deployment")));
+        return Err(Error::new(
+            Code::Usage,
+            format!("a deployment cannot fix {name}: each run has its own"),
+        )
+        .with_help(format!("dagmar run NAME -p {name}=…    after the deployment")));
     }
     let is_supplied = |name: &str| {
         settings.triggers.is_empty()

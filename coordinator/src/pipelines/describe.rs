@@ -24,13 +24,18 @@ const PAGE_SIZE_MAX: usize = 1_000;
 const RECENT_PARTITIONS: i32 = 31;
 
 impl Pipelines {
-    pub fn list(&self, request: v1::ListPipelinesRequest) -> Result<v1::ListPipelinesResponse, Error> {
-        let size = Some(request.page_size as usize).filter(|size| (1..PAGE_SIZE_MAX).contains(size));
+    pub fn list(
+        &self,
+        request: v1::ListPipelinesRequest,
+    ) -> Result<v1::ListPipelinesResponse, Error> {
+        let size =
+            Some(request.page_size as usize).filter(|size| (1..PAGE_SIZE_MAX).contains(size));
         let size = size.unwrap_or(PAGE_SIZE_MAX);
-        let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> = self.driver.read(move |state: &State| {
-            let following = state.deployments().after(&request.page_token).take(size + 1);
-            following.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
-        })?;
+        let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> =
+            self.driver.read(move |state: &State| {
+                let following = state.deployments().after(&request.page_token).take(size + 1);
+                following.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
+            })?;
         let has_more = page.len() > size;
         page.truncate(size);
         let last = page.last().filter(|_| has_more);
@@ -51,7 +56,10 @@ impl Pipelines {
                 "" => recent_partitions(&pipeline, &calendar),
                 text => parse_range(&calendar, text)?.collect(),
             };
-            numbers.into_iter().map(|number| partition_status(&pipeline, &calendar, number)).collect()
+            numbers
+                .into_iter()
+                .map(|number| partition_status(&pipeline, &calendar, number))
+                .collect()
         };
         // The rest is useful even while the store is unavailable.
         let digest = pipeline.current_version().template;
@@ -60,14 +68,20 @@ impl Pipelines {
         let parameters = template.map(|it| it.parameters).unwrap_or_default();
         let visible = parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));
         let upstream = pipeline.settings.triggers.success.iter();
-        let is_awaited =
-            |name: &&String| pipeline.settings.partition.is_none() && !pipeline.successes.contains_key(*name);
+        let is_awaited = |name: &&String| {
+            pipeline.settings.partition.is_none() && !pipeline.successes.contains_key(*name)
+        };
         Ok(v1::GetPipelineResponse {
             pipeline: Some(summary),
             versions: pipeline.versions.values().rev().map(version).collect(),
             parameters: visible.map(|(name, value)| named_value(name, value)).collect(),
             partitions,
-            backfills: pipeline.backfills.values().rev().map(|it| backfills::describe(name, &pipeline, it)).collect(),
+            backfills: pipeline
+                .backfills
+                .values()
+                .rev()
+                .map(|it| backfills::describe(name, &pipeline, it))
+                .collect(),
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
             waiting_for: upstream.filter(is_awaited).cloned().collect(),
@@ -78,7 +92,8 @@ impl Pipelines {
         let settings = &pipeline.settings;
         let (triggers, partition) = (&settings.triggers, settings.partition.as_ref());
         let schedule = settings.cluster_schedule().ok().flatten();
-        let time_zone = schedule.and_then(|it| it.time_zone).or(partition.map(|it| it.time_zone.clone()));
+        let time_zone =
+            schedule.and_then(|it| it.time_zone).or(partition.map(|it| it.time_zone.clone()));
         v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
@@ -86,7 +101,10 @@ impl Pipelines {
             paused_by: pipeline.paused_by.clone().unwrap_or_default(),
             cron: triggers.schedule.as_ref().map(|it| it.cron.clone()).unwrap_or_default(),
             time_zone: time_zone.unwrap_or_default(),
-            next_run_time: pipeline.next_time.filter(|_| pipeline.paused_by.is_none()).map(timestamp),
+            next_run_time: pipeline
+                .next_time
+                .filter(|_| pipeline.paused_by.is_none())
+                .map(timestamp),
             upstream: triggers.success.clone(),
             objects: triggers.objects.as_ref().map(|it| it.url.clone()).unwrap_or_default(),
             partition_name: partition.map(|it| it.name.clone()).unwrap_or_default(),
@@ -101,7 +119,10 @@ impl Pipelines {
     }
 }
 
-pub(super) fn calendar_of<'a>(name: &str, pipeline: &'a DeployedPipeline) -> Result<Calendar<'a>, Error> {
+pub(super) fn calendar_of<'a>(
+    name: &str,
+    pipeline: &'a DeployedPipeline,
+) -> Result<Calendar<'a>, Error> {
     pipeline.settings.calendar()?.ok_or_else(|| {
         Error::new(Code::Usage, format!("{name} has no partitions"))
             .with_help("partition: {day: {every: day, from: 2026-10-01}}    in the pipeline")
@@ -115,13 +136,16 @@ pub(super) fn parse_range(
     let range = calendar.parse_range(text)?;
     let count = range.end().0.abs_diff(range.start().0) + 1;
     if count > BACKFILL_PARTITIONS_MAX {
-        let message = format!("the range has {count} partitions; the limit is {BACKFILL_PARTITIONS_MAX}");
+        let message =
+            format!("the range has {count} partitions; the limit is {BACKFILL_PARTITIONS_MAX}");
         return Err(Error::new(Code::Usage, message).with_help("split it into shorter ranges"));
     }
     Ok(numbers(range))
 }
 
-fn numbers(range: RangeInclusive<PartitionNo>) -> impl DoubleEndedIterator<Item = PartitionNo> + Clone {
+fn numbers(
+    range: RangeInclusive<PartitionNo>,
+) -> impl DoubleEndedIterator<Item = PartitionNo> + Clone {
     (range.start().0..=range.end().0).map(PartitionNo)
 }
 
@@ -129,9 +153,11 @@ fn numbers(range: RangeInclusive<PartitionNo>) -> impl DoubleEndedIterator<Item 
 fn recent_partitions(pipeline: &DeployedPipeline, calendar: &Calendar<'_>) -> Vec<PartitionNo> {
     let last = calendar.last_complete(clock::wall());
     let first = calendar.partitioning().first.max(PartitionNo(last.0 - RECENT_PARTITIONS + 1));
-    let others = pipeline.partitions.iter().rev().filter(|(number, row)| {
-        !(first..=last).contains(number) && row.latest.is_some()
-    });
+    let others = pipeline
+        .partitions
+        .iter()
+        .rev()
+        .filter(|(number, row)| !(first..=last).contains(number) && row.latest.is_some());
     let others = others.map(|(number, _)| *number).take(RECENT_PARTITIONS as usize);
     let mut recent: Vec<PartitionNo> = numbers(first..=last).chain(others).collect();
     recent.sort_unstable();
@@ -144,7 +170,8 @@ pub(super) fn partition_status(
     number: PartitionNo,
 ) -> v1::PartitionStatus {
     let met = pipeline.partitions.get(&number).map(|row| &row.met);
-    let unmet = met.filter(|met| **met != MetConditions::default()).map(|it| it.unmet(&pipeline.settings));
+    let unmet =
+        met.filter(|met| **met != MetConditions::default()).map(|it| it.unmet(&pipeline.settings));
     let waiting_for: Vec<String> = (unmet.into_iter().flatten())
         .map(|condition| match condition {
             Condition::Schedule => "schedule".to_owned(),
@@ -165,7 +192,12 @@ pub(super) fn partition_status(
         None if waiting_for.is_empty() => v1::PartitionState::Missing,
         None => v1::PartitionState::Waiting,
     };
-    v1::PartitionStatus { key: calendar.key(number), state: state.into(), run: latest.map(run), waiting_for }
+    v1::PartitionStatus {
+        key: calendar.key(number),
+        state: state.into(),
+        run: latest.map(run),
+        waiting_for,
+    }
 }
 
 fn run(run: &PipelineRun) -> v1::PipelineRun {
@@ -178,8 +210,16 @@ fn run(run: &PipelineRun) -> v1::PipelineRun {
 }
 
 fn version(version: &PipelineVersion) -> v1::PipelineVersion {
-    let PipelineVersion { number, created, author: (name, role), commit, is_dirty, project, file, .. } =
-        version.clone();
+    let PipelineVersion {
+        number,
+        created,
+        author: (name, role),
+        commit,
+        is_dirty,
+        project,
+        file,
+        ..
+    } = version.clone();
     let (create_time, author) = (Some(timestamp(created)), Some(Submitter { name, role }));
     v1::PipelineVersion { number, create_time, author, commit, is_dirty, project, file }
 }

@@ -118,7 +118,8 @@ impl LauncherThread {
         let by_pipeline: Vec<&[Launch]> = launches.chunk_by(|a, b| a.name == b.name).collect();
         let pipelines = &*self.pipelines;
         let failures = in_parallel(&by_pipeline, |launches| {
-            let launch = |it: &Launch| Some((it.clone(), isolated(|| pipelines.launch(it, now)).err()?));
+            let launch =
+                |it: &Launch| Some((it.clone(), isolated(|| pipelines.launch(it, now)).err()?));
             (launches[0].name.clone(), launches.iter().find_map(launch))
         });
         let mut has_progressed = false;
@@ -157,7 +158,8 @@ impl LauncherThread {
     /// Notifies once for each reason.
     fn report(&self, name: &Arc<str>, error: &Error) {
         let text = format!("cannot start a run of {name}: {error}");
-        if self.pipelines.launch_errors().insert(name.clone(), text.clone()).as_ref() != Some(&text) {
+        if self.pipelines.launch_errors().insert(name.clone(), text.clone()).as_ref() != Some(&text)
+        {
             tracing::warn!("{text}");
             self.run_sinks.notify_event("pipeline.blocked", &text);
         }
@@ -166,13 +168,17 @@ impl LauncherThread {
 
 impl Pipelines {
     fn launch(&self, launch: &Launch, now: WallTime) -> Result<(), Error> {
-        let mut submission = template::load(&self.blobs, launch.template, &launch.name, new_request_id()?)?;
+        let mut submission =
+            template::load(&self.blobs, launch.template, &launch.name, new_request_id()?)?;
         if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
             && !self.runs.summary(run).is_err_and(|error| error.code == Code::NotFound)
         {
             let selection = RetrySelection::Named(steps.iter().cloned().collect());
             let request = RetryRequest {
-                source: RetrySource::Latest(Some(DueTicket { ticket: launch.due.ticket, backfill })),
+                source: RetrySource::Latest(Some(DueTicket {
+                    ticket: launch.due.ticket,
+                    backfill,
+                })),
                 submitter: submission.context.submitter,
                 ..RetryRequest::recorded(run.clone(), submission.request, selection)
             };
@@ -202,7 +208,8 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(THREADS_MAX) {
             // This thread does the work of one that cannot start.
-            let _ = std::thread::Builder::new().name("launcher".to_owned()).spawn_scoped(scope, serve);
+            let _ =
+                std::thread::Builder::new().name("launcher".to_owned()).spawn_scoped(scope, serve);
         }
         serve();
     });

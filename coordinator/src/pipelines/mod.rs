@@ -41,11 +41,7 @@ pub struct Pipelines {
 }
 
 impl Pipelines {
-    pub fn pause(
-        &self,
-        name: &str,
-        by: Option<Submitter>,
-    ) -> Result<v1::PipelineSummary, Error> {
+    pub fn pause(&self, name: &str, by: Option<Submitter>) -> Result<v1::PipelineSummary, Error> {
         self.find(name)?;
         self.change(name, PipelineChange::Pause { by: by.map(|user| user.name) })?;
         Ok(self.summary(name, &*self.find(name)?))
@@ -57,7 +53,8 @@ impl Pipelines {
         self.launch_errors().remove(name);
         let waiting = downstream.iter().map(|other| format!("{other} still waits for {name}"));
         let active = pipeline.active_runs().map(|run| format!("{run} continues"));
-        let queued = pipeline.queued_runs().map(|run| format!("{run} was queued, and is cancelled"));
+        let queued =
+            pipeline.queued_runs().map(|run| format!("{run} was queued, and is cancelled"));
         Ok(v1::RemovePipelineResponse { warnings: waiting.chain(active).chain(queued).collect() })
     }
 
@@ -104,14 +101,17 @@ fn find(driver: &DriverHandle, name: &str) -> Result<Arc<DeployedPipeline>, Erro
 
 /// The id of a request whose client need not send one.
 fn optional_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
-    if bytes.is_empty() { new_request_id() } else { convert::request_id(bytes).map_err(malformed_error) }
+    if bytes.is_empty() {
+        new_request_id()
+    } else {
+        convert::request_id(bytes).map_err(malformed_error)
+    }
 }
 
 pub fn refusal_error(refusal: PipelineRefusal) -> Error {
     match refusal {
-        PipelineRefusal::NotFound => {
-            Error::new(Code::NotFound, "the pipeline has been removed").with_help("dagmar pipeline ls")
-        }
+        PipelineRefusal::NotFound => Error::new(Code::NotFound, "the pipeline has been removed")
+            .with_help("dagmar pipeline ls"),
         PipelineRefusal::ConcurrentChange => {
             Error::new(Code::Busy, "another version of the pipeline was deployed meanwhile")
                 .with_help("try again")
@@ -122,11 +122,13 @@ pub fn refusal_error(refusal: PipelineRefusal) -> Error {
         }
         PipelineRefusal::Cycle(names) => {
             let message = format!("the triggers would form a cycle: {}", names.join(" -> "));
-            Error::new(Code::BadPipeline, message)
-                .with_help("remove an `on.success` or a `type: run` step from one of these pipelines")
+            Error::new(Code::BadPipeline, message).with_help(
+                "remove an `on.success` or a `type: run` step from one of these pipelines",
+            )
         }
         PipelineRefusal::PeriodMismatch { upstream, downstream } => {
-            let message = format!("{downstream} waits for {upstream}, whose partitions have another length");
+            let message =
+                format!("{downstream} waits for {upstream}, whose partitions have another length");
             Error::new(Code::BadPipeline, message)
                 .with_detail("a success counts for the same partition of the downstream pipeline")
                 .with_help("give both pipelines the same `every`")
@@ -136,7 +138,8 @@ pub fn refusal_error(refusal: PipelineRefusal) -> Error {
                 .with_help("dagmar pipeline show NAME    lists the runs and backfills to wait for")
         }
         PipelineRefusal::NoSuchBackfill(id) => {
-            Error::new(Code::NotFound, format!("backfill {id} not found")).with_help("dagmar backfill ls")
+            Error::new(Code::NotFound, format!("backfill {id} not found"))
+                .with_help("dagmar backfill ls")
         }
         PipelineRefusal::BackfillEnded(id) => {
             Error::new(Code::RunEnded, format!("backfill {id} has ended"))

@@ -26,7 +26,8 @@ impl Pipelines {
         submitter: Submitter,
     ) -> Result<v1::StartPipelineResponse, Error> {
         let keyed_run = keyed_run_id(&request)?;
-        let v1::StartPipelineRequest { name, parameters, idempotency_key, run_id, tag, .. } = request;
+        let v1::StartPipelineRequest { name, parameters, idempotency_key, run_id, tag, .. } =
+            request;
         let arguments = BTreeMap::from_iter(parameters);
         // First, because the current version may no longer accept these parameters.
         if let Some(run) = &keyed_run
@@ -34,7 +35,8 @@ impl Pipelines {
         {
             return Ok(response);
         }
-        let texts: Vec<String> = arguments.iter().map(|(name, it)| format!("{name}={it}")).collect();
+        let texts: Vec<String> =
+            arguments.iter().map(|(name, it)| format!("{name}={it}")).collect();
         let deployment = RunDeployment {
             pipeline: name,
             trigger: TriggerKind::Manual.into(),
@@ -92,7 +94,9 @@ impl Pipelines {
         context.explicit_parameters.extend(deployment.arguments.keys().cloned());
         logical_time::bind(&graph, parameters, context, clock::wall())?;
         check_complete(&graph, parameters, &|_| false)?;
-        if let Some((calendar, partition)) = graph.settings.calendar()?.zip(context.partition.as_ref()) {
+        if let Some((calendar, partition)) =
+            graph.settings.calendar()?.zip(context.partition.as_ref())
+        {
             let key = calendar.short_key(PartitionNo(partition.number));
             *run = RunId::new(&format!("{name}-{key}"));
         }
@@ -112,7 +116,9 @@ impl Pipelines {
         };
         if context.deployment.as_ref().map(|it| &it.arguments) != Some(arguments) {
             let message = format!("this idempotency key has started {run} with other parameters");
-            return Err(Error::new(Code::RequestReused, message).with_help("use one key for each event"));
+            return Err(
+                Error::new(Code::RequestReused, message).with_help("use one key for each event")
+            );
         }
         Ok(Some(v1::StartPipelineResponse { is_duplicate: true, ..describe(run, &context) }))
     }
@@ -125,18 +131,25 @@ fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Err
         return Ok(None);
     }
     if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
-        let message = format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
+        let message =
+            format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
         return Err(Error::new(Code::Usage, message));
     }
     if !request.run_id.is_empty() {
-        return Err(Error::new(Code::Usage, "a request cannot have a run id and an idempotency key")
-            .with_help("omit the run id, which is derived from the key"));
+        return Err(Error::new(
+            Code::Usage,
+            "a request cannot have a run id and an idempotency key",
+        )
+        .with_help("omit the run id, which is derived from the key"));
     }
     let run = format!("{}-{:.16}", request.name, Digest::of(key.as_bytes()));
     check_run_id(&run).map(Some)
 }
 
-fn describe(run: &RunId, context: &dagmar_common::context::RunContext) -> v1::StartPipelineResponse {
+fn describe(
+    run: &RunId,
+    context: &dagmar_common::context::RunContext,
+) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),
         version: context.deployment.as_ref().map_or(0, |it| it.version),
@@ -166,7 +179,8 @@ pub(super) fn merge(
     sources: ParameterSources<'_>,
 ) -> Result<Vec<(Arc<str>, Value)>, Error> {
     let declarations = ParameterDeclarations::of_graph(graph);
-    let initial = initial_values(&declarations, &ParameterSources { allows_missing: true, ..sources });
+    let initial =
+        initial_values(&declarations, &ParameterSources { allows_missing: true, ..sources });
     initial.values.ok_or_else(|| {
         let errors = initial.diagnostics.iter().filter(|it| it.severity == Severity::Error);
         let invalid = Error::new(Code::BadPipeline, "the parameters are invalid");

@@ -135,9 +135,12 @@ pub fn latest_for(
         deployment.arguments.contains_key(name)
             || (name == OBJECT_PARAMETER && deployment.object.is_some())
     };
-    let mut own: Vec<_> = record.initial_parameters.iter().filter(|(it, _)| is_own(it)).cloned().collect();
+    let mut own: Vec<_> =
+        record.initial_parameters.iter().filter(|(it, _)| is_own(it)).cloned().collect();
     let partition = graph.settings.partition.as_ref().zip(record.context.partition.as_ref());
-    own.extend(partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key))));
+    own.extend(
+        partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key))),
+    );
     let Submission { parameters, context, .. } = &mut submission;
     context.explicit_parameters.extend(own.iter().map(|(name, _)| name.to_string()));
     // Of two values with one name, `bind` keeps the later.
@@ -147,8 +150,11 @@ pub fn latest_for(
     logical_time::bind(&graph, parameters, context, record.submitted_at)?;
     if context.partition != record.context.partition {
         let (run, number) = (&record.run_id, version.number);
-        return Err(Error::new(Code::Usage, format!("version {number} has other partitions than {run}"))
-            .with_help(format!("dagmar run {}    starts a new run", deployment.pipeline)));
+        return Err(Error::new(
+            Code::Usage,
+            format!("version {number} has other partitions than {run}"),
+        )
+        .with_help(format!("dagmar run {}    starts a new run", deployment.pipeline)));
     }
     super::start::check_complete(&graph, parameters, &|_| false).map(|()| submission)
 }

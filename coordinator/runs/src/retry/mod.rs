@@ -105,7 +105,11 @@ impl NextGeneration {
                 let latest = backend.latest_version(record, recorded)?;
                 deployment.clone_from(&latest.context.deployment);
                 let keeps_results = keep_successful || selection.named().is_some();
-                let scope = if keeps_results { InvalidationScope::Definitions } else { InvalidationScope::DefinitionsAndInputs };
+                let scope = if keeps_results {
+                    InvalidationScope::Definitions
+                } else {
+                    InvalidationScope::DefinitionsAndInputs
+                };
                 (latest, scope)
             }
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
@@ -168,7 +172,10 @@ impl NextGeneration {
 }
 
 /// The deployment of the next generation, which belongs to a backfill only if that has started it.
-fn next_deployment(record: &RunRecord, source: &RetrySource) -> Result<Option<RunDeployment>, Error> {
+fn next_deployment(
+    record: &RunRecord,
+    source: &RetrySource,
+) -> Result<Option<RunDeployment>, Error> {
     let Some(recorded) = record.context.deployment.clone() else { return Ok(None) };
     let due = match source {
         RetrySource::Current(_) => {
