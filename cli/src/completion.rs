@@ -1,4 +1,4 @@
-//! Completes run ids and step paths for the shell.
+//! Completes run ids, step paths and the names of deployed pipelines for the shell.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -29,6 +29,15 @@ pub fn runs_and_files() -> ArgValueCompleter {
     })
 }
 
+pub fn pipelines() -> ArgValueCompleter {
+    ArgValueCompleter::new(|current: &OsStr| {
+        let all = session().and_then(|session| session.pipelines("completion")?.list_pipelines());
+        let names = all.unwrap_or_default().into_iter().map(|pipeline| pipeline.name);
+        let names = names.filter(|name| name.starts_with(&*current.to_string_lossy()));
+        names.take(CANDIDATES_MAX).map(CompletionCandidate::new).collect::<Vec<_>>()
+    })
+}
+
 fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     let text = current.to_string_lossy().replace('\\', "");
     // Other shells quote what they insert.
@@ -45,12 +54,17 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// All run ids, or all step names at the level that the text has reached.
-fn names(text: &str) -> Result<Vec<String>, Error> {
+/// The session for the cluster that the line names, or else for the directory.
+fn session() -> Result<Session, Error> {
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
     let session = Session::new(ColorChoice::Never)?;
-    let session = session.select(on.as_deref(), token_file.as_deref().map(Path::new))?;
+    session.select(on.as_deref(), token_file.as_deref().map(Path::new))
+}
+
+/// All run ids, or all step names at the level that the text has reached.
+fn names(text: &str) -> Result<Vec<String>, Error> {
+    let session = session()?;
     let Some((run, path)) = text.split_once('/') else {
         let (runs, _) = dagmar_api::list_runs(&*session.service, Default::default(), usize::MAX)?;
         let names = runs.iter().map(|run| run.run_id.as_str());

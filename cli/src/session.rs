@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
+use dagmar_api::PipelineService;
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
@@ -47,6 +48,8 @@ pub struct Session {
     pub out: Screen,
     pub err: Screen,
     pub response: Response,
+    /// None without a cluster.
+    pipelines: Option<Arc<dyn PipelineService>>,
     stderr: Arc<Stderr>,
 }
 
@@ -128,6 +131,7 @@ impl Session {
             out: Screen::stdout(color),
             err: Screen::stderr(color),
             response: Response::default(),
+            pipelines: None,
             stderr,
         })
     }
@@ -154,7 +158,7 @@ impl Session {
 
     /// The same session for a cluster.
     pub fn on_cluster(&self, client: Arc<Client>) -> Self {
-        self.with_services(client.clone(), client)
+        Session { pipelines: Some(client.clone()), ..self.with_services(client.clone(), client) }
     }
 
     /// The same session for the run in a bundle.
@@ -179,8 +183,18 @@ impl Session {
             schedules: others.clone(),
             workers: others.clone(),
             ui: others,
+            pipelines: None,
             ..self.clone()
         }
+    }
+
+    /// The deployed pipelines of the cluster. `action` names what needs them, for the error.
+    pub fn pipelines(&self, action: &str) -> Result<&dyn PipelineService, Error> {
+        self.pipelines.as_deref().ok_or_else(|| {
+            Error::new(Code::Usage, format!("{action} needs a coordinator"))
+                .with_help("add --on ADDRESS, or set DAGMAR_ADDR")
+                .with_help("dagmar dev --detach && eval \"$(dagmar dev env)\"    starts one here")
+        })
     }
 
     /// Builds submissions for the service from the project's working tree.

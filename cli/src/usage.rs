@@ -16,7 +16,6 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["trigger", "submit", "repro"], "use `dagmar run FILE`"),
     (&["clear", "rerun"], "use `dagmar retry RUN`, with `--step NAME` to select steps"),
     (&["kill", "terminate"], "use `dagmar cancel RUN`"),
-    (&["backfill"], "start one run for each date: `dagmar run FILE -p day=DATE`"),
     (&["--conf", "--param"], "pass parameters with `-p NAME=VALUE` or `--params FILE`"),
     (&["--task"], "use `--step NAME` with `run` and `retry`, and `RUN/STEP` with other commands"),
 ];

@@ -115,11 +115,14 @@ fn the_web_ui_of_a_cluster_needs_no_token_with_dagmar_ui() {
 }
 
 #[test]
-fn the_web_ui_shows_the_queue_and_the_schedules() {
+fn the_web_ui_shows_the_queue_and_the_pipelines() {
     let browser = Browser::open();
-    let cluster =
-        Cluster::with("schedule: 0 2 * * *\nsteps: {a: {command: echo, resources: {cpus: 999}}}\n");
-    let added = cluster.dagmar(&["schedule", "add", "--name", "nightly"]);
+    let cluster = Cluster::with(
+        "partition: {day: {every: day, from: 2026-01-01}}
+on: {schedule: 0 2 * * *}
+steps: {a: {command: echo, resources: {cpus: 999}}}",
+    );
+    let added = cluster.dagmar(&["deploy", "--name", "nightly"]);
     assert_eq!(added.code, Some(0), "{added:?}");
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
@@ -128,12 +131,15 @@ fn the_web_ui_shows_the_queue_and_the_schedules() {
         .navigate(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
     browser.wait_for_text("1\t999 CPUs\t1 too small\tunschedulable");
     browser.check_accessibility();
-    browser.click("Schedules");
+    browser.click("Pipelines");
     browser.wait_for_text("nightly\t");
     browser.check_accessibility();
-    browser.click("Remove");
-    browser.click("Remove nightly");
-    browser.wait_for_text("No schedules yet");
+    browser.click("nightly");
+    browser.wait_for_text("1 (current)");
+    browser.wait_for_text("missing");
+    browser.click("Pause");
+    browser.wait_for_text("Paused by");
+    browser.check_accessibility();
     browser.navigate(&format!("{address}#/?since=2020-01-01&until=2020-01-02"));
     browser.wait_for_text("No runs match these filters.");
     browser.click("Clear filters");
@@ -314,10 +320,10 @@ fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     let leader_last = format!("{other},{address}");
     let (_ui, link) = start_ui(&cluster.project, &DevCluster::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
-    browser.click("Schedules");
+    browser.click("Pipelines");
     browser.wait_for_text("Open this page on another coordinator");
     browser.click(&other);
-    browser.wait_for_text("No schedules yet");
+    browser.wait_for_text("No pipelines yet");
     browser.click("Runs");
     browser.click("r");
     browser.wait_for_text("said by one");

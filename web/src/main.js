@@ -10,9 +10,9 @@ import { Compare } from "ui/compare";
 import { ErrorAlert, html } from "ui/components";
 import { routeUrl } from "ui/format";
 import { History } from "ui/history";
+import { Pipelines } from "ui/pipelines";
 import { Run } from "ui/run";
 import { Runs } from "ui/runs";
-import { Schedules } from "ui/schedules";
 
 const FORBIDDEN = "E0401";
 const COORDINATORS_POLL_INTERVAL_MS = 60000;
@@ -80,7 +80,7 @@ function App() {
     run: () => html`<${Run} key=${name} runId=${name} path=${path ?? ""} setError=${setError} />`,
     pipeline: () => html`<${History} pipeline=${name} setError=${setError} />`,
     compare: () => html`<${Compare} leftId=${name} rightId=${path} setError=${setError} />`,
-    schedules: () => html`<${Schedules} setError=${setError} />`,
+    pipelines: () => html`<${Pipelines} key=${name ?? ""} name=${name} setError=${setError} />`,
     workers: () => html`<${Cluster} setError=${setError} />`,
   }[view] ?? (() => html`<${Runs} ...${{ filter, setFilter, setError }} />`);
   useEffect(() => setError(null), [view, name]);
@@ -89,7 +89,7 @@ function App() {
   }, [name]);
   return html`
     <nav><a class="brand" href=${routeUrl()}>Dagmar</a> <a href=${routeUrl()}>Runs</a>
-      <a href=${routeUrl("schedules")}>Schedules</a>${" "}
+      <a href=${routeUrl("pipelines")}>Pipelines</a>${" "}
       <a href=${routeUrl("workers")}>Workers</a></nav>
     <main>
       ${error && html`<${ErrorAlert} error=${withoutCliHelp(error)} />`}

@@ -2,12 +2,14 @@
 
 mod access;
 mod approve;
+mod backfill;
 mod cancel;
 mod catalog;
 mod cluster;
 mod compile;
 mod completion;
 mod convert;
+mod deploy;
 mod detached;
 mod dev;
 mod diff;
@@ -23,6 +25,7 @@ mod logs;
 mod ls;
 mod metrics;
 mod pause;
+mod pipeline;
 pub mod pipeline_help;
 #[cfg(test)]
 mod reference;
@@ -144,6 +147,12 @@ pub enum Command {
     Send(send::SendArguments),
     /// Delete finished runs, with their logs and artifacts
     Rm(rm::RemoveArguments),
+    /// Deploy a pipeline to a cluster, to run it by name or on its triggers
+    Deploy(deploy::DeployArguments),
+    /// List, show, pause, roll back and remove deployed pipelines
+    Pipeline(pipeline::PipelineArguments),
+    /// Run a deployed pipeline for a range of partitions
+    Backfill(backfill::BackfillArguments),
 
     /// Run pipelines on a schedule
     Schedule(schedule::ScheduleArguments),
@@ -239,6 +248,9 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Export(arguments) => export::execute(session, arguments),
         Command::Send(arguments) => send::execute(session, arguments, token_file),
         Command::Rm(arguments) => rm::execute(session, arguments),
+        Command::Deploy(arguments) => deploy::execute(session, arguments),
+        Command::Pipeline(arguments) => pipeline::execute(session, arguments),
+        Command::Backfill(arguments) => backfill::execute(session, arguments),
         Command::Dev(arguments) => dev::execute(session, arguments),
         Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
         Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
@@ -290,6 +302,7 @@ impl Command {
             | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_) => {
                 CommandScope::Either
             }
+            Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Schedule(_) => CommandScope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
@@ -320,6 +333,9 @@ impl Command {
             Command::Why(arguments) => arguments.output,
             Command::Diff(arguments) => arguments.output,
             Command::Rm(arguments) => arguments.output,
+            Command::Deploy(arguments) => arguments.output,
+            Command::Pipeline(arguments) => arguments.output,
+            Command::Backfill(arguments) => arguments.output,
             Command::Doctor(arguments) => arguments.output,
             Command::Catalog(arguments) => arguments.output,
             Command::Top(arguments) => arguments.output,

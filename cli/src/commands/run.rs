@@ -1,5 +1,7 @@
 //! `dagmar run`: compiles a pipeline, submits it, and follows the run.
 
+mod deployed;
+
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -26,8 +28,9 @@ use crate::source;
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct RunArguments {
-    /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), `-` for stdin, or a Python function such as
-    /// `report:load`. With --help, lists its parameters [default: pipeline.yaml or pipeline.py]
+    /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), `-` for stdin, a Python function such as
+    /// `report:load`, or the name of a deployed pipeline. With --help, lists the parameters of a file
+    /// [default: pipeline.yaml or pipeline.py]
     pub file: Option<PathBuf>,
     /// File name to display for a pipeline read from stdin
     #[arg(long, value_name = "FILE", hide = true)]
@@ -62,6 +65,9 @@ pub struct RunArguments {
     /// ID of the run [default: generated]
     #[arg(long, value_name = "ID")]
     pub run_id: Option<String>,
+    /// For a deployed pipeline: start one run for this key, however often the command is repeated
+    #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub idempotency_key: Option<String>,
     /// Tag to record in the run log
     #[arg(long, default_value = "", hide_default_value = true)]
     pub tag: String,
@@ -94,6 +100,18 @@ pub struct RunArguments {
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
     session.set_quiet(arguments.verbosity.quiet);
+    let has_key = arguments.idempotency_key.is_some();
+    match deployed::name(arguments) {
+        Some(name) if has_key || !session.service.shares_working_tree() => {
+            return deployed::execute(session, name, arguments);
+        }
+        _ if has_key => {
+            let message = "--idempotency-key only applies to a deployed pipeline";
+            let help = "--run-id ID    prevents a second run of a file";
+            return Err(Error::new(Code::Usage, message).with_help(help).into());
+        }
+        _ => {}
+    }
     let (step, debug) = (arguments.step.as_deref(), arguments.debug);
     let builder = session.submission_builder().with_options(RunOptions {
         run_id: arguments.run_id.as_deref().map(check_run_id).transpose()?,
@@ -250,7 +268,13 @@ fn pipeline_source(
     let file = match (single, earlier) {
         (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),
         (None, Some(context)) => source::locate(session, "run", file)?.or_recorded(context),
-        (None, None) => source::locate(session, "run", file)?,
+        (None, None) => source::locate(session, "run", file).map_err(|error| {
+            let Some(name) = deployed::name(arguments) else { return error };
+            error.with_help(format!(
+                "dagmar run {name} --on ADDRESS    a deployed pipeline needs a coordinator, such as \
+                 `dagmar dev`"
+            ))
+        })?,
     };
     Ok(source::build(session, file, &arguments.parameters))
 }

@@ -1,6 +1,7 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
 mod artifacts;
+pub mod backfills;
 pub mod cache_report;
 pub mod catalog;
 pub mod coordinators;
@@ -17,6 +18,7 @@ mod map_items;
 pub mod metric_rows;
 pub mod metrics;
 pub mod pipeline_help;
+pub mod pipelines;
 pub mod plan;
 pub mod progress;
 pub mod queue;

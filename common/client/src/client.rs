@@ -4,6 +4,7 @@ mod access;
 mod blobs;
 mod cluster;
 mod follow;
+mod pipelines;
 mod run_log;
 mod schedules;
 mod spool;

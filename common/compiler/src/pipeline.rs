@@ -170,6 +170,22 @@ impl PipelineSource {
         given_values(&self.parameter_sources(file.as_ref()))
     }
 
+    /// The same values as `-p` would spell them, for a pipeline whose declarations only the
+    /// coordinator has. Fails if a source is malformed.
+    pub fn given_texts(&self) -> Result<BTreeMap<String, String>, Diagnostics> {
+        let file = self.parameters_file.as_deref().map(|path| {
+            read_file(path).map(|text| (file_name(Some(path)), text))
+        });
+        let file = file.transpose()?;
+        let sources = self.parameter_sources(file.as_ref());
+        let diagnostics = initial_values(&Default::default(), &sources).diagnostics;
+        if diagnostics.has_errors() {
+            return Err(diagnostics);
+        }
+        let text = |it: GivenValue| it.text.unwrap_or_else(|| it.inferred.unquoted());
+        Ok(given_values(&sources).into_iter().map(|(name, it)| (name, text(it))).collect())
+    }
+
     fn parameter_sources<'a>(&'a self, file: Option<&'a (String, String)>) -> ParameterSources<'a> {
         ParameterSources {
             file: file.map(|(name, text)| (name.as_str(), text.as_str())),

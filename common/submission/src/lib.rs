@@ -9,7 +9,8 @@
 //! 3. [`SubmissionBuilder::build`] uploads the data and the code, and returns what
 //!    `RunService::submit` takes.
 //!
-//! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`.
+//! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`, and
+//! [`SubmissionBuilder::build_deployment`] for `PipelineService::deploy`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -17,6 +18,7 @@ mod builder;
 pub mod code_changes;
 pub mod code_snapshot;
 mod data_parameters;
+pub mod deployment;
 pub mod git;
 mod in_place;
 pub mod in_place_snapshot;

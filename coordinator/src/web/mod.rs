@@ -31,7 +31,7 @@ const MODULES: [(&str, &str); 18] = [
     ("ui/embedded_diagram", include_str!("../../../web/src/embedded_diagram.js")),
     ("ui/history", include_str!("../../../web/src/history.js")),
     ("ui/compare", include_str!("../../../web/src/compare.js")),
-    ("ui/schedules", include_str!("../../../web/src/schedules.js")),
+    ("ui/pipelines", include_str!("../../../web/src/pipelines.js")),
     ("ui/cluster", include_str!("../../../web/src/cluster.js")),
     ("ui/run", include_str!("../../../web/src/run.js")),
     ("ui/main", include_str!("../../../web/src/main.js")),
@@ -48,12 +48,15 @@ const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
-const UI_METHODS: [&str; 24] = [
+const UI_METHODS: [&str; 25] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
     "DiagramService/GetDiagram",
     "DiagramService/GetTimeline",
+    "PipelineService/GetPipeline",
+    "PipelineService/ListPipelines",
+    "PipelineService/PausePipeline",
     "RunService/ApproveStep",
     "RunService/CancelRun",
     "RunService/DiffRuns",
@@ -69,8 +72,6 @@ const UI_METHODS: [&str; 24] = [
     "RunService/ReadLogs",
     "RunService/RetryRun",
     "RunService/WatchRun",
-    "ScheduleService/ListSchedules",
-    "ScheduleService/RemoveSchedule",
     "WorkerAdminService/GetQueue",
     "WorkerAdminService/ListWorkers",
 ];

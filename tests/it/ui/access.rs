@@ -21,7 +21,8 @@ fn only_the_methods_of_the_web_ui_are_served() {
             ("ClusterService/GetBackup", "{}"),
             ("RunService/SubmitRun", "{}"),
             ("RunService/RemoveRuns", "{}"),
-            ("ScheduleService/SetSchedule", "{}"),
+            ("PipelineService/DeployPipeline", "{}"),
+            ("PipelineService/RemovePipeline", "{}"),
             ("RunService/ListRuns/../SubmitRun", "{}"),
         ] {
             let response = call(method, body);

@@ -1,0 +1,69 @@
+//! `dagmar deploy`: stores a version of a pipeline on a cluster.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use dagmar_proto::convert::submit_request;
+use dagmar_proto::v1;
+use dagmar_submission::deployment;
+
+use crate::exit::Exit;
+use crate::failure::{CommandResult, Failure};
+use crate::options::{OutputFormat, ParameterArguments};
+use crate::render::pipelines as render;
+use crate::session::{Session, print_json, print_lines};
+use crate::source;
+
+#[derive(Clone, Debug, Args)]
+pub struct DeployArguments {
+    /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
+    pub file: Option<PathBuf>,
+    /// Name to deploy the pipeline under [default: its `name`, or else its file name without the
+    /// extension]
+    #[arg(long)]
+    pub name: Option<String>,
+    #[command(flatten)]
+    pub parameters: ParameterArguments,
+    /// Drop the value that an earlier deployment has given to a parameter. Can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub unset: Vec<String>,
+    /// Replace a pipeline of the same name that was deployed from another project
+    #[arg(long)]
+    pub replace: bool,
+    /// Show what would change, without deploying
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
+
+pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult {
+    let pipelines = session.pipelines("dagmar deploy")?;
+    let file = arguments.file.as_deref().map(|file| within(session.project.root(), file));
+    let file = source::locate(session, "deploy", file)?;
+    let mut source = deployment::template(source::build(session, file, &arguments.parameters));
+    let builder = session.submission_builder();
+    builder.load(&mut source)?;
+    let pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    session.print_warnings(&pipeline.warnings);
+    let name = arguments.name.clone();
+    let response = pipelines.deploy(v1::DeployPipelineRequest {
+        name: name.unwrap_or_else(|| deployment::default_name(&source, &pipeline)),
+        submission: Some(submit_request(builder.build_deployment(&source, pipeline)?)),
+        unset_parameters: arguments.unset.clone(),
+        replace: arguments.replace,
+        dry_run: arguments.dry_run,
+    })?;
+    response.warnings.iter().for_each(|warning| session.notices().warn(warning));
+    match arguments.output {
+        OutputFormat::Json => print_json(&render::deployment_json(&response))?,
+        OutputFormat::Table => print_lines(render::deployment(&response, arguments.dry_run))?,
+    }
+    Ok(Exit::Success)
+}
+
+/// The path is part of a version, so `./etl.yaml` must not differ from `etl.yaml`.
+fn within<'a>(root: &Path, file: &'a Path) -> &'a Path {
+    file.strip_prefix(root).or_else(|_| file.strip_prefix(".")).unwrap_or(file)
+}

@@ -1,0 +1,109 @@
+//! `dagmar run NAME`: starts a run of a deployed pipeline, which needs no checkout.
+
+use std::path::Path;
+
+use dagmar_api::StartedRun;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::check_run_id;
+use dagmar_compiler::PipelineSource;
+use dagmar_proto::v1;
+use serde_json::json;
+
+use super::RunArguments;
+use crate::exit::Exit;
+use crate::failure::{CommandResult, Failure};
+use crate::follow::{self, FollowOptions};
+use crate::options::OutputFormat;
+use crate::session::{Session, print_line};
+use crate::source;
+
+const FILE_EXTENSIONS: [&str; 5] = ["yaml", "yml", "json", "py", "ipynb"];
+
+/// The argument, if it can only be the name of a deployed pipeline.
+pub fn name(arguments: &RunArguments) -> Option<&str> {
+    let argument = arguments.file.as_deref()?;
+    argument.to_str().filter(|text| is_name(text) && !source::is_file(argument))
+}
+
+fn is_name(text: &str) -> bool {
+    let extension = Path::new(text).extension().and_then(|it| it.to_str());
+    text != source::STDIN
+        && !text.contains(['/', ':'])
+        && !extension.is_some_and(|it| FILE_EXTENSIONS.contains(&it))
+}
+
+pub fn execute(session: &Session, name: &str, arguments: &RunArguments) -> CommandResult {
+    let pipelines = session.pipelines("running a deployed pipeline")?;
+    check_options(name, arguments)?;
+    let overrides = source::overrides(&arguments.parameters);
+    let values = PipelineSource {
+        parameters_file: overrides.parameters_file,
+        arguments: overrides.parameters,
+        ..PipelineSource::default()
+    };
+    let response = pipelines.start_pipeline(v1::StartPipelineRequest {
+        name: name.to_owned(),
+        parameters: values.given_texts().map_err(Failure::Rejected)?.into_iter().collect(),
+        idempotency_key: arguments.idempotency_key.clone().unwrap_or_default(),
+        request_id: Vec::new(),
+        run_id: arguments.run_id.clone().unwrap_or_default(),
+        tag: arguments.tag.clone(),
+    })?;
+    let v1::StartPipelineResponse { run_id, version, partition, is_duplicate, warnings } = response;
+    let started = StartedRun { warnings, ..StartedRun::detached(check_run_id(&run_id)?) };
+    let period = if partition.is_empty() { String::new() } else { format!(" for {partition}") };
+    let repeated = if is_duplicate { ", already started with this idempotency key" } else { "" };
+    session.notices().info(format!("{run_id}  version {version} of {name}{period}{repeated}"));
+    follow::report_start(session, &started);
+    if !arguments.detach {
+        let options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
+        let options = FollowOptions { has_output: arguments.logs, has_result: true, ..options };
+        return follow::to_end(session, started, options);
+    }
+    if arguments.output == OutputFormat::Table {
+        return follow::report_detached(session, &started.run, arguments.output);
+    }
+    print_line(json!({
+        "run_id": run_id,
+        "version": version,
+        "partition": Some(partition).filter(|key| !key.is_empty()),
+        "is_duplicate": is_duplicate,
+    }))?;
+    Ok(Exit::Success)
+}
+
+/// Refuses the options that would change the deployed version, or need its files.
+fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
+    let options = [
+        ("--config", arguments.parameters.config.is_some()),
+        ("--step", arguments.step.is_some()),
+        ("--from", arguments.from.is_some()),
+        ("--debug", arguments.debug),
+        ("--dry-run", arguments.dry_run),
+        ("--use-cached", arguments.use_cached.is_some()),
+        ("--jobs", arguments.jobs.is_some()),
+        ("--isolated", arguments.isolated),
+        ("--trace", arguments.trace),
+        ("--stdin-parameters", arguments.stdin_parameters),
+    ];
+    let Some((option, _)) = options.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
+    let error = Error::new(Code::Usage, format!("{option} does not apply to a deployed pipeline"))
+        .with_detail(format!("there is no file {name}, so it is taken as a pipeline's name"))
+        .with_help(format!("dagmar run FILE {option} …"));
+    Err(match option {
+        "--step" => error.with_help("dagmar retry RUN --step NAME    reruns a step of a run"),
+        _ => error,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_file_is_not_taken_for_a_name() {
+        assert!(["nightly", "sales.daily", "etl-v2"].into_iter().all(is_name));
+        let files = ["-", "etl.yaml", "flow.py", "flow.py:train", "report:load", "./nightly"];
+        assert!(!files.into_iter().any(is_name));
+    }
+}

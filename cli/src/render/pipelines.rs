@@ -1,0 +1,334 @@
+//! Deployed pipelines with their versions and partitions.
+
+use dagmar_common::record::RunStatus;
+use dagmar_common::record::display::{describe_references, format_span};
+use dagmar_common::time::WallTime;
+use dagmar_common::value::Value;
+use dagmar_proto::convert::{span, wall_time};
+use dagmar_proto::v1::{self, PartitionState};
+use serde_json::{Value as Json, json};
+
+use super::schedules::due_time;
+use super::screen::mark_of_run;
+use super::table::{Cell, Table};
+use super::text::{escaped, padded, truncate};
+use super::{Screen, backfills};
+
+/// The most versions and backfills that `pipeline show` lists as text.
+const HISTORY_MAX: usize = 10;
+const VALUE_WIDTH_MAX: usize = 80;
+const LABEL_WIDTH: usize = 13;
+
+pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> {
+    let headers = ["PIPELINE", "VERSION", "LAST", "RUN", "ACTIVE", "NEXT", "TRIGGERS"];
+    let mut table = Table::new(&headers, &["RUN", "ACTIVE"]);
+    for pipeline in pipelines {
+        let last = pipeline.last_run.as_ref();
+        let is_paused = !pipeline.paused_by.is_empty();
+        table.row(vec![
+            plain(&pipeline.name),
+            plain(&version_number(pipeline).to_string()),
+            last.map_or_else(|| plain("-"), run_cell),
+            plain(last.map_or("", |run| &run.run_id)),
+            plain(&activity(pipeline)),
+            plain(&if is_paused { "paused".to_owned() } else { next_run(pipeline) }),
+            plain(&triggers(pipeline).join("; ")),
+        ]);
+    }
+    let errors = pipelines.iter().flat_map(|pipeline| {
+        pipeline.errors.iter().map(|error| escaped(&format!("{}: {error}", pipeline.name)))
+    });
+    table.lines(screen).into_iter().chain(errors).collect()
+}
+
+pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
+    let pipeline = &found.pipeline.clone().unwrap_or_default();
+    let (name, version) = (escaped(&pipeline.name), pipeline.version.clone().unwrap_or_default());
+    let mut lines = vec![format!("{}  version {}", screen.bold(&name), version.number)];
+    let mut field = |label: &str, values: &[String]| {
+        let values = values.iter().filter(|value| !value.is_empty()).enumerate();
+        lines.extend(values.map(|(index, value)| {
+            let label = padded(if index == 0 { label } else { "" }, LABEL_WIDTH);
+            format!("  {label}{}", escaped(value))
+        }));
+    };
+    field("description", &pipeline.description.lines().map(str::to_owned).collect::<Vec<_>>());
+    field("source", &[format!("{} in {}", version.file, version.project)]);
+    if !pipeline.paused_by.is_empty() {
+        let by = &pipeline.paused_by;
+        field("paused", &[format!("by {by}; to continue: dagmar pipeline resume {name}")]);
+    }
+    field("errors", &pipeline.errors);
+    field("triggers", &triggers(pipeline));
+    field("next run", &[next_run(pipeline)]);
+    field("waiting for", &[found.waiting_for.join(", ")]);
+    field("downstream", &[found.downstream.join(", ")]);
+    if !pipeline.partition_name.is_empty() {
+        let (name, period) = (&pipeline.partition_name, &pipeline.partition_period);
+        field("partition", &[format!("{name}, every {period}")]);
+    }
+    field("max runs", pipeline.max_runs.map(|limit| limit.to_string()).as_slice());
+    field("deadline", pipeline.deadline.as_ref().map(|it| format_span(span(it))).as_slice());
+    field("parameters", &found.parameters.iter().map(assignment).collect::<Vec<_>>());
+    field("runs", &[activity(pipeline), found.active_runs.join(", ")]);
+    let last = pipeline.last_run.as_ref();
+    let last = last.map(|run| format!("{}  {}", run.run_id, run_cell(run).text));
+    field("last run", last.as_slice());
+
+    let mut section = |table: Vec<String>| {
+        // A table without rows has only its header.
+        if table.len() > 1 {
+            lines.push(String::new());
+            lines.extend(table);
+        }
+    };
+    section(version_table(pipeline, &found.versions, screen));
+    section(partition_table(&found.partitions, screen));
+    section(backfills::table(&found.backfills[..found.backfills.len().min(HISTORY_MAX)], screen));
+    lines
+}
+
+fn version_table(
+    pipeline: &v1::PipelineSummary,
+    versions: &[v1::PipelineVersion],
+    screen: &Screen,
+) -> Vec<String> {
+    let mut table = Table::new(&["VERSION", "DEPLOYED", "BY", "COMMIT"], &[]);
+    let mut hidden = 0;
+    for (index, version) in versions.iter().enumerate() {
+        let is_current = version.number == version_number(pipeline);
+        if index >= HISTORY_MAX && !is_current {
+            hidden += 1;
+            continue;
+        }
+        let is_dirty = version.is_dirty && !version.commit.is_empty();
+        let changes = if is_dirty { " with changes" } else { "" };
+        table.row(vec![
+            plain(&format!("{}{}", version.number, if is_current { " (current)" } else { "" })),
+            plain(&due_time(version.create_time.as_ref().map(wall_time), "")),
+            plain(author(version)),
+            plain(&format!("{:.10}{changes}", version.commit)),
+        ]);
+    }
+    let rest = (hidden > 0).then(|| format!("and {hidden} more; `-o json` lists all versions"));
+    table.lines(screen).into_iter().chain(rest).collect()
+}
+
+pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["PARTITION", "STATE", "RUN", "VERSION", "WAITING FOR"], &[]);
+    for partition in partitions {
+        let (state, run) = (partition.state(), partition.run.as_ref());
+        let marked = |status| Cell::marked(mark_of_run(status));
+        table.row(vec![
+            plain(&partition.key),
+            match state {
+                PartitionState::Running => marked(RunStatus::Running),
+                PartitionState::Succeeded => marked(RunStatus::Succeeded),
+                PartitionState::Failed => marked(RunStatus::Failed),
+                PartitionState::Cancelled => marked(RunStatus::Cancelled),
+                _ => plain(&enum_word(state.as_str_name())),
+            },
+            plain(run.map_or("", |run| &run.run_id)),
+            plain(&run.map(|run| run.version.to_string()).unwrap_or_default()),
+            plain(&partition.waiting_for.join(", ")),
+        ]);
+    }
+    table.lines(screen)
+}
+
+/// The result of `dagmar deploy`.
+pub fn deployment(response: &v1::DeployPipelineResponse, is_dry_run: bool) -> Vec<String> {
+    let pipeline = &response.pipeline.clone().unwrap_or_default();
+    let (name, version) = (escaped(&pipeline.name), version_number(pipeline));
+    let headline = match (response.is_changed, is_dry_run) {
+        (false, _) => format!("nothing changed: {name} stays at version {version}"),
+        (true, false) => format!("deployed {name} version {version}"),
+        (true, true) => format!("would deploy {name} version {version}"),
+    };
+    let kept = response.kept_parameters.iter().map(|parameter| {
+        format!("kept {} (to drop it: --unset {})", assignment(parameter), parameter.name)
+    });
+    let changes: Vec<String> = response.changes.iter().cloned().chain(kept).collect();
+    report(headline, &changes, pipeline)
+}
+
+/// A headline, followed by the changes and by when the pipeline runs next.
+pub fn report(headline: String, changes: &[String], pipeline: &v1::PipelineSummary) -> Vec<String> {
+    let v1::PipelineSummary { name, paused_by, .. } = pipeline;
+    let next = if paused_by.is_empty() {
+        pipeline.next_run_time.map(|_| format!("next run on {}", next_run(pipeline)))
+    } else {
+        Some(format!("paused by {paused_by}; to continue: dagmar pipeline resume {name}"))
+    };
+    let details = changes.iter().chain(&next).map(|line| format!("  {}", escaped(line)));
+    std::iter::once(headline).chain(details).collect()
+}
+
+pub fn version_number(pipeline: &v1::PipelineSummary) -> u32 {
+    pipeline.version.as_ref().map_or(0, |version| version.number)
+}
+
+fn author(version: &v1::PipelineVersion) -> &str {
+    version.author.as_ref().map_or("", |author| &author.name)
+}
+
+fn next_run(pipeline: &v1::PipelineSummary) -> String {
+    due_time(pipeline.next_run_time.as_ref().map(wall_time), &pipeline.time_zone)
+}
+
+fn triggers(pipeline: &v1::PipelineSummary) -> Vec<String> {
+    let v1::PipelineSummary { cron, time_zone, upstream, objects, .. } = pipeline;
+    let all = [
+        (!cron.is_empty()).then(|| format!("schedule {cron} {time_zone}").trim_end().to_owned()),
+        (!upstream.is_empty()).then(|| format!("success of {}", upstream.join(", "))),
+        (!objects.is_empty()).then(|| format!("objects in {objects}")),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// `2 running, 5 queued`
+fn activity(pipeline: &v1::PipelineSummary) -> String {
+    let counts = [(pipeline.active_runs, "running"), (pipeline.queued_runs, "queued")].into_iter();
+    let parts = counts.filter(|(count, _)| *count > 0).map(|(n, word)| format!("{n} {word}"));
+    parts.collect::<Vec<_>>().join(", ")
+}
+
+fn assignment(parameter: &v1::NamedValue) -> String {
+    let value = Value::parse(&parameter.json).map(|it| describe_references(&it).unquoted());
+    let value = value.unwrap_or_else(|_| parameter.json.clone());
+    format!("{}={}", parameter.name, truncate(&value, VALUE_WIDTH_MAX))
+}
+
+fn plain(text: &str) -> Cell {
+    Cell::plain(&escaped(text))
+}
+
+fn run_cell(run: &v1::PipelineRun) -> Cell {
+    Cell::marked(mark_of_run(match run.status() {
+        v1::RunStatus::Succeeded => RunStatus::Succeeded,
+        v1::RunStatus::Failed => RunStatus::Failed,
+        v1::RunStatus::Cancelled => RunStatus::Cancelled,
+        _ => RunStatus::Running,
+    }))
+}
+
+/// `queued` for `PARTITION_STATE_QUEUED`.
+pub(super) fn enum_word(name: &str) -> String {
+    name.rsplit('_').next().unwrap_or_default().to_lowercase()
+}
+
+pub(super) fn time_json(time: Option<WallTime>) -> Json {
+    time.map(WallTime::rfc3339).into()
+}
+
+fn optional(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
+    let partition = optional(&pipeline.partition_name)
+        .map(|name| json!({ "name": name, "every": pipeline.partition_period }));
+    json!({
+        "name": pipeline.name,
+        "description": pipeline.description,
+        "version": version_number(pipeline),
+        "paused_by": optional(&pipeline.paused_by),
+        "cron": optional(&pipeline.cron),
+        "time_zone": optional(&pipeline.time_zone),
+        "next_run_at": time_json(pipeline.next_run_time.as_ref().map(wall_time)),
+        "upstream": pipeline.upstream,
+        "objects": optional(&pipeline.objects),
+        "partition": partition,
+        "max_runs": pipeline.max_runs,
+        "deadline_seconds": pipeline.deadline.map(|deadline| deadline.seconds),
+        "active_count": pipeline.active_runs,
+        "queued_count": pipeline.queued_runs,
+        "last_run": pipeline.last_run.as_ref().map(run_json),
+        "errors": pipeline.errors,
+    })
+}
+
+pub fn details_json(found: &v1::GetPipelineResponse) -> Json {
+    let mut json = summary_json(&found.pipeline.clone().unwrap_or_default());
+    json["parameters"] = values_json(&found.parameters);
+    json["versions"] = found.versions.iter().map(version_json).collect();
+    json["partitions"] = found.partitions.iter().map(partition_json).collect();
+    json["backfills"] = found.backfills.iter().map(backfills::json).collect();
+    json["active_runs"] = json!(found.active_runs);
+    json["downstream"] = json!(found.downstream);
+    json["waiting_for"] = json!(found.waiting_for);
+    json
+}
+
+pub fn deployment_json(response: &v1::DeployPipelineResponse) -> Json {
+    json!({
+        "pipeline": response.pipeline.as_ref().map(summary_json),
+        "is_changed": response.is_changed,
+        "changes": response.changes,
+        "kept_parameters": values_json(&response.kept_parameters),
+        "warnings": response.warnings,
+    })
+}
+
+pub fn partition_json(partition: &v1::PartitionStatus) -> Json {
+    json!({
+        "key": partition.key,
+        "state": enum_word(partition.state().as_str_name()),
+        "run": partition.run.as_ref().map(run_json),
+        "waiting_for": partition.waiting_for,
+    })
+}
+
+fn version_json(version: &v1::PipelineVersion) -> Json {
+    json!({
+        "number": version.number,
+        "created_at": time_json(version.create_time.as_ref().map(wall_time)),
+        "author": author(version),
+        "commit": optional(&version.commit),
+        "is_dirty": version.is_dirty,
+        "project": version.project,
+        "file": version.file,
+    })
+}
+
+fn run_json(run: &v1::PipelineRun) -> Json {
+    json!({
+        "run_id": run.run_id,
+        "status": enum_word(run.status().as_str_name()),
+        "version": run.version,
+        "submitted_at": time_json(run.submit_time.as_ref().map(wall_time)),
+    })
+}
+
+fn values_json(values: &[v1::NamedValue]) -> Json {
+    let parse = |json: &str| serde_json::from_str::<Json>(json).unwrap_or_default();
+    values.iter().map(|value| (value.name.clone(), parse(&value.json))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deployment_reports_changes_and_kept_parameters_and_escapes_them() {
+        let response = v1::DeployPipelineResponse {
+            pipeline: Some(v1::PipelineSummary {
+                name: "etl".into(),
+                version: Some(v1::PipelineVersion { number: 2, ..Default::default() }),
+                paused_by: "anna".into(),
+                ..Default::default()
+            }),
+            is_changed: true,
+            changes: vec!["added a\nb".into()],
+            kept_parameters: vec![dagmar_proto::convert::named_value("to", &Value::text("prod"))],
+            warnings: Vec::new(),
+        };
+        let expected = [
+            "deployed etl version 2",
+            "  added a\\nb",
+            "  kept to=prod (to drop it: --unset to)",
+            "  paused by anna; to continue: dagmar pipeline resume etl",
+        ];
+        assert_eq!(deployment(&response, false), expected);
+    }
+}

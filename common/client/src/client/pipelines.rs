@@ -1,0 +1,139 @@
+//! The deployed pipelines of a cluster.
+
+use std::time::Duration;
+
+use dagmar_api::{PipelineService, new_request_id};
+use dagmar_common::error::Error;
+use dagmar_proto::convert::{MalformedMessage, request_id_bytes};
+use dagmar_proto::v1;
+use dagmar_proto::v1::pipeline_service_client::PipelineServiceClient;
+
+use super::{QUERY_TIMEOUT, RESPONSE_BYTES_MAX, RETRIES_MAX, SUBMIT_TIMEOUT, malformed_error};
+use crate::Client;
+use crate::connection::Connection;
+
+type Rpc = PipelineServiceClient<Connection>;
+
+impl Client {
+    fn pipeline_rpc(&self) -> Rpc {
+        Rpc::new(self.connection())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
+            .max_encoding_message_size(RESPONSE_BYTES_MAX * 2)
+    }
+
+    /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
+    fn call_pipelines<R: Clone, M>(
+        &self,
+        timeout: Duration,
+        request: R,
+        call: impl AsyncFn(Rpc, R) -> Result<tonic::Response<M>, tonic::Status>,
+    ) -> Result<M, Error> {
+        self.call_with_retries(RETRIES_MAX, || {
+            self.call_with_timeout(timeout, |_| call(self.pipeline_rpc(), request.clone()))
+        })
+    }
+}
+
+impl PipelineService for Client {
+    fn deploy(
+        &self,
+        mut request: v1::DeployPipelineRequest,
+    ) -> Result<v1::DeployPipelineResponse, Error> {
+        if let Some(submission) = &mut request.submission {
+            fill_request_id(&mut submission.request_id)?;
+        }
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.deploy_pipeline(request).await
+        })
+    }
+
+    fn list_pipelines(&self) -> Result<Vec<v1::PipelineSummary>, Error> {
+        let (mut pipelines, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListPipelinesRequest { page_size: 0, page_token };
+            let page = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+                rpc.list_pipelines(request).await
+            })?;
+            pipelines.extend(page.pipelines);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(pipelines);
+            }
+        }
+    }
+
+    fn pipeline(&self, request: v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error> {
+        self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+            rpc.get_pipeline(request).await
+        })
+    }
+
+    fn start_pipeline(
+        &self,
+        mut request: v1::StartPipelineRequest,
+    ) -> Result<v1::StartPipelineResponse, Error> {
+        fill_request_id(&mut request.request_id)?;
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.start_pipeline(request).await
+        })
+    }
+
+    fn pause_pipeline(&self, name: &str, paused: bool) -> Result<v1::PipelineSummary, Error> {
+        let request = v1::PausePipelineRequest { name: name.to_owned(), paused };
+        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+            rpc.pause_pipeline(request).await
+        })?;
+        response.pipeline.ok_or_else(|| malformed_error(MalformedMessage("pipeline")))
+    }
+
+    fn roll_back(
+        &self,
+        mut request: v1::RollBackPipelineRequest,
+    ) -> Result<v1::RollBackPipelineResponse, Error> {
+        fill_request_id(&mut request.request_id)?;
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.roll_back_pipeline(request).await
+        })
+    }
+
+    fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error> {
+        // Not repeated: a second call would report that the pipeline does not exist.
+        let request = v1::RemovePipelineRequest { name: name.to_owned() };
+        let mut rpc = self.pipeline_rpc();
+        self.call(|_| async move { rpc.remove_pipeline(request).await })
+    }
+
+    fn create_backfill(
+        &self,
+        mut request: v1::CreateBackfillRequest,
+    ) -> Result<v1::CreateBackfillResponse, Error> {
+        fill_request_id(&mut request.request_id)?;
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.create_backfill(request).await
+        })
+    }
+
+    fn list_backfills(&self, pipeline: Option<&str>) -> Result<Vec<v1::Backfill>, Error> {
+        let request = v1::ListBackfillsRequest { pipeline: pipeline.unwrap_or_default().into() };
+        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+            rpc.list_backfills(request).await
+        })?;
+        Ok(response.backfills)
+    }
+
+    fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error> {
+        let request = v1::UpdateBackfillRequest { id, state: state.into() };
+        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+            rpc.update_backfill(request).await
+        })?;
+        response.backfill.ok_or_else(|| malformed_error(MalformedMessage("backfill")))
+    }
+}
+
+/// With an id, a new leader recognizes a request that the old one has already applied.
+fn fill_request_id(id: &mut Vec<u8>) -> Result<(), Error> {
+    if id.is_empty() {
+        *id = request_id_bytes(new_request_id()?);
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! The submission of a deployment: a template from which the coordinator starts runs.
+
+use dagmar_common::error::Error;
+use dagmar_common::record::Submission;
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
+
+use crate::{SubmissionBuilder, code_snapshot};
+
+/// Prepares a source for deployment, before it is loaded. Parameters may be missing, and those in
+/// the environment are dropped: a variable of one shell must not end up in every future run.
+pub fn template(source: PipelineSource) -> PipelineSource {
+    PipelineSource { is_template: true, environment: Vec::new(), ..source }
+}
+
+/// The pipeline's `name`, else its name in a Python program, else the stem of its file.
+pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> String {
+    let in_program = source.python.as_ref().map(|python| &python.name);
+    let mut names = std::iter::once(&pipeline.context.pipeline_name).chain(in_program);
+    let stem = || source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    names.find(|name| !name.is_empty()).cloned().unwrap_or_else(stem)
+}
+
+impl SubmissionBuilder<'_> {
+    /// Uploads the data and the code of a compiled [`template`]. No run starts, so no MLflow run
+    /// is created.
+    pub fn build_deployment(
+        &self,
+        source: &PipelineSource,
+        mut pipeline: CompiledPipeline,
+    ) -> Result<Submission, Error> {
+        if pipeline.is_inline {
+            code_snapshot::check_modules(self.project, &pipeline.graph)?;
+        }
+        // Later deployments keep the explicit values, so those of a parameters file count, too.
+        let explicit = &mut pipeline.context.explicit_parameters;
+        explicit.extend(source.given_values().into_keys());
+        explicit.sort();
+        explicit.dedup();
+        self.with_code(pipeline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_template_needs_no_values_and_ignores_the_environment() {
+        let compile = |head: &str| {
+            let source = template(PipelineSource {
+                file: "jobs/etl.yaml".into(),
+                text: Some(format!(
+                    "{head}parameters: {{n: {{type: int}}}}\nsteps: {{a: {{command: echo $n}}}}"
+                )),
+                environment: vec![("DAGMAR_PRM_n".into(), "1".into())],
+                ..PipelineSource::default()
+            });
+            let pipeline = source.compile().unwrap();
+            assert!(pipeline.parameters.is_empty());
+            default_name(&source, &pipeline)
+        };
+        assert_eq!(compile(""), "etl");
+        assert_eq!(compile("name: nightly\n"), "nightly");
+    }
+}
