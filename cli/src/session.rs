@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_api::PipelineService;
+use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};

@@ -7,6 +7,7 @@ mod cache;
 mod catalog;
 mod cli;
 mod cluster;
+mod deployments;
 mod diff;
 mod docs;
 mod export;

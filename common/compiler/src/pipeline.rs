@@ -173,9 +173,10 @@ impl PipelineSource {
     /// The same values as `-p` would spell them, for a pipeline whose declarations only the
     /// coordinator has. Fails if a source is malformed.
     pub fn given_texts(&self) -> Result<BTreeMap<String, String>, Diagnostics> {
-        let file = self.parameters_file.as_deref().map(|path| {
-            read_file(path).map(|text| (file_name(Some(path)), text))
-        });
+        let file = self
+            .parameters_file
+            .as_deref()
+            .map(|path| read_file(path).map(|text| (file_name(Some(path)), text)));
         let file = file.transpose()?;
         let sources = self.parameter_sources(file.as_ref());
         let diagnostics = initial_values(&Default::default(), &sources).diagnostics;

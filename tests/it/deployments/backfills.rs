@@ -1,0 +1,67 @@
+//! Backfills: which partitions they run, and how many at a time.
+
+use serde_json::json;
+
+use super::{DAILY, Deployer, of_partitions};
+use crate::support::assertions::{assert_exit, assert_success};
+
+const RANGE: &str = "2026-01-01..2026-01-03";
+
+#[test]
+fn a_backfill_selects_partitions_and_steps() {
+    let it = Deployer::new();
+    let steps = "steps:
+  extract: {command: 'echo extract $day >> DIR/log'}
+  load: {needs: [extract], command: 'echo load $day >> DIR/log; test ! -e DIR/broken-$day'}";
+    it.deploy("daily", &format!("{DAILY}{steps}"), &[]);
+    assert_success(it.dagmar("run daily -p day=2026-01-02"));
+    it.take_log();
+
+    let plan = it.json(&format!("backfill daily {RANGE} --missing --dry-run"));
+    assert_eq!(of_partitions(&plan, "key"), ["2026-01-01", "2026-01-03"]);
+    assert_eq!(it.json("backfill ls"), json!([]));
+
+    it.cluster.project.write("broken-2026-01-03", "");
+    let missing = it.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
+    assert!(missing.out.contains("1 of 3 done, 1 failed, 1 skipped"), "{missing:?}");
+    assert_exit(missing, 1, &[&format!("dagmar backfill daily {RANGE} --failed")]);
+    let expected =
+        ["extract 2026-01-01", "load 2026-01-01", "extract 2026-01-03", "load 2026-01-03"];
+    assert_eq!(it.take_log(), expected);
+
+    it.cluster.project.remove("broken-2026-01-03");
+    let failed = it.json(&format!("backfill daily {RANGE} --failed --wait"));
+    assert_eq!(failed["backfill"]["succeeded"], 1);
+    assert_eq!(it.take_log(), expected[2..]);
+    assert!(it.json(&format!("backfill daily {RANGE} --failed"))["backfill"].is_null());
+
+    assert_success(it.dagmar(&format!("backfill daily {RANGE} --step load --max 1 --wait")));
+    assert_eq!(it.take_log(), ["load 2026-01-01", "load 2026-01-02", "load 2026-01-03"]);
+    assert_exit(it.dagmar("backfill daily 2025-12-31..2026-01-02"), 2, &["first partition"]);
+}
+
+#[test]
+fn a_backfill_keeps_its_limit_and_can_be_paused_and_cancelled() {
+    let it = Deployer::new();
+    it.deploy("daily", &format!("{DAILY}steps: {{ask: {{type: approval}}}}"), &[]);
+    let range = "2026-01-01..2026-01-04";
+    let wait_for = |states: [&str; 4]| {
+        let show = format!("daily --partitions {range}");
+        it.wait_for(&show, |shown| of_partitions(shown, "state") == states);
+    };
+    let id = it.json(&format!("backfill daily {range} --max 2"))["backfill"]["id"].clone();
+    wait_for(["running", "running", "missing", "missing"]);
+
+    assert_eq!(it.json(&format!("backfill pause {id}"))["state"], "paused");
+    it.approve("daily-2026-01-01");
+    wait_for(["succeeded", "running", "missing", "missing"]);
+    assert_eq!(it.json("backfill ls daily")[0]["running"], 1);
+
+    assert_success(it.dagmar(&format!("backfill resume {id}")));
+    wait_for(["succeeded", "running", "running", "missing"]);
+
+    assert_success(it.dagmar(&format!("backfill cancel {id}")));
+    assert_exit(it.dagmar(&format!("backfill wait {id}")), 3, &[]);
+    wait_for(["succeeded", "cancelled", "cancelled", "missing"]);
+    assert_exit(it.dagmar("backfill wait 99"), 7, &["backfill 99 not found"]);
+}
