@@ -78,15 +78,18 @@ fn a_reflection_only_client_finds_and_calls_every_method() {
 
 #[test]
 fn the_documented_webhook_starts_one_run() {
-    require_program("curl");
-    let cluster = Cluster::with("name: report\nparameters: {region: {type: string}}\nsteps: {a: {command: echo $region}}");
+    require_program("curl", "curl");
+    let cluster = Cluster::with(
+        "name: report\nparameters: {region: {type: string}}\nsteps: {a: {command: echo $region}}",
+    );
     assert_eq!(cluster.dagmar(&["deploy"]).code, Some(0));
     let call = || {
         let mut command = Command::new("sh");
         command.args(["-c", &crate::support::docs::block("webhook-curl")]);
         command.env("DAGMAR_ADDR", &cluster.address);
         command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
-        serde_json::from_str::<Json>(&stdout_of(&command.output().unwrap())).unwrap()
+        serde_json::from_str::<Json>(&stdout_of(&command.output().expect("sh starts")))
+            .expect("JSON")
     };
     let (first, second) = (call(), call());
     assert!(first["runId"].is_string() && first["runId"] == second["runId"], "{first} {second}");

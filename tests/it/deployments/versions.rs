@@ -61,7 +61,8 @@ fn versions_keep_their_code_and_parameters() {
 fn a_run_starts_by_name_and_once_for_each_key() {
     let it = Deployer::new();
     let padding = "x".repeat(1_000);
-    let steps = (0..80).map(|n| format!("  s{n}: {{needs: [ask], command: 'true {n}{padding}'}}\n"));
+    let steps =
+        (0..80).map(|n| format!("  s{n}: {{needs: [ask], command: 'true {n}{padding}'}}\n"));
     let large = format!("steps:\n  ask: {{type: approval}}\n{}", steps.collect::<String>());
     it.deploy("large", &large, &[]);
     assert_success(it.dagmar("run large --detach"));
