@@ -1,12 +1,10 @@
 """The steps of the nightly ELT. Each is idempotent, so any day can be retried or backfilled."""
 
 import csv
-import json
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, date, datetime, timedelta
+from datetime import date
 from pathlib import Path
 
 import duckdb
@@ -17,7 +15,7 @@ OUT = Path("out")
 
 
 @contextmanager
-def transaction(warehouse: Path, day: date) -> Iterator[duckdb.DuckDBPyConnection]:
+def transaction(warehouse: Path, day: date | None = None) -> Iterator[duckdb.DuckDBPyConnection]:
     """Commit all statements or none. SQL reads the day with `getvariable('day')`."""
     if not warehouse.is_absolute():
         # On a cluster, a relative path would be deleted with the step's workspace.
@@ -31,12 +29,6 @@ def transaction(warehouse: Path, day: date) -> Iterator[duckdb.DuckDBPyConnectio
 
 def sql(name: str) -> str:
     return Path("sql", f"{name}.sql").read_text()
-
-
-def resolve(day: str) -> date:
-    if day == "yesterday":
-        return datetime.now(UTC).date() - timedelta(days=1)
-    return date.fromisoformat(day)
 
 
 def extract(day: date) -> None:
@@ -68,7 +60,15 @@ def transform(warehouse: Path, day: date) -> None:
         db.sql("FROM daily_revenue ORDER BY day, country").write_csv(str(OUT / "daily_revenue.csv"))
 
 
-def alert() -> None:
-    """Report each failed step. Replace `print` with a call to your chat or pager."""
-    for failure in json.loads(Path(os.environ["DAGMAR_FAILURES"]).read_text()):
-        print(f"ALERT {os.environ['DAGMAR_RUN']}/{failure['step']}: {failure['last_lines']}")
+def report(warehouse: Path, day: date) -> None:
+    with transaction(warehouse, day) as db:
+        for orders, revenue in db.execute(sql("report")).fetchall():
+            print(f"{day}: {orders} orders, revenue {revenue}")
+
+
+def refunds(warehouse: Path, object: str) -> None:
+    """Record the refunds in a new file. DuckDB reads `s3://` URLs itself."""
+    with transaction(warehouse) as db:
+        db.execute(sql("schema"))
+        [(count,)] = db.execute(sql("refunds"), [object.removeprefix("file://")]).fetchall()
+    print(f"{count} new refunds")

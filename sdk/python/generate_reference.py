@@ -37,12 +37,20 @@ OPTIONS = {
     "TaskOptions": "task",
     "CallOptions": "task",
     "PipelineOptions": "pipeline",
+    "StepOptions": None,
     "MapOptions": "map",
     "RunOptions": None,
 }
 
 #: Classes whose instances come from Dagmar.
-NOT_CONSTRUCTED = ("PipelineFunction", "RunFailed", "RunList", "RunStep", "TaskFunction")
+NOT_CONSTRUCTED = (
+    "Backfill",
+    "PipelineFunction",
+    "RunFailed",
+    "RunList",
+    "RunStep",
+    "TaskFunction",
+)
 UNDOCUMENTED_METHODS = ("define", "document", "why")
 
 

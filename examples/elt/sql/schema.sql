@@ -9,3 +9,5 @@ CREATE TABLE IF NOT EXISTS orders (
 CREATE TABLE IF NOT EXISTS daily_revenue (
     day DATE, country TEXT, orders BIGINT, revenue DECIMAL(18, 2)
 );
+
+CREATE TABLE IF NOT EXISTS refunds (order_id TEXT PRIMARY KEY);

@@ -107,7 +107,7 @@ def test_a_helper_step_has_the_environment_of_its_map(lib: Any) -> None:
 
 
 def test_parameters_come_from_the_signature(lib: Any) -> None:
-    @dg.pipeline(schedule="@daily")
+    @dg.pipeline(on={"schedule": "@daily"})
     def flow(data: dg.Dir, rates: list[float], seed=1, limit: float = float("inf")) -> None:  # type: ignore[no-untyped-def]
         """Trains.
 
@@ -121,10 +121,10 @@ def test_parameters_come_from_the_signature(lib: Any) -> None:
     definition = flow.define({"data": "s3://bucket/raw", "rates": np.array([0.5])})
     assert definition.parameters == {"data": "s3://bucket/raw", "rates": [0.5]}
     document = definition.document
-    assert [document[key] for key in ("name", "description", "schedule")] == [
+    assert [document[key] for key in ("name", "description", "on")] == [
         "flow",
         "Trains.",
-        "@daily",
+        {"schedule": "@daily"},
     ]
     assert document["parameters"].pop("limit")["type"] == "any"
     assert document["parameters"] == {

@@ -66,7 +66,7 @@ impl Pipeline {
         self.with("result", value)
     }
 
-    /// Sets any other key, such as `time_limit`.
+    /// Sets any other key, such as `time_limit`, `partition` or `on`.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Json>) -> Self {
         self.keys = self.keys.set(key, value.into().to_string());
@@ -105,6 +105,26 @@ impl Step {
     /// Calls a Python function, such as `model:predict`.
     pub fn python(function: &str) -> Self {
         Step(Keys::default()).with("command_type", "python").with("command", function)
+    }
+
+    /// Waits for a duration, such as `10m`, without holding a CPU.
+    pub fn wait_for(duration: &str) -> Self {
+        Step(Keys::default()).with("type", "wait").with("for", duration)
+    }
+
+    /// Waits for a time in RFC 3339, or in a placeholder such as `${day_end}`.
+    pub fn wait_at(time: &str) -> Self {
+        Step(Keys::default()).with("type", "wait").with("at", time)
+    }
+
+    /// Runs a shell script at the interval `every` until it succeeds.
+    pub fn wait_until(script: &str, every: &str) -> Self {
+        Step(Keys::default()).with("type", "wait").with("until", script).with("every", every)
+    }
+
+    /// Starts a deployed pipeline as a child run with [`Step::parameters`], and waits for it.
+    pub fn run_pipeline(name: &str) -> Self {
+        Step(Keys::default()).with("type", "run").with("pipeline", name)
     }
 
     /// Runs `steps` once for each element or file of the parameter `list`, passed as `item`.
@@ -193,7 +213,7 @@ impl Step {
         self.with("reuse", is_reused)
     }
 
-    /// Sets any other key of a step: `retry`, `timeout`, `resources`, `when` and so on.
+    /// Sets any other key of a step: `retry`, `timeout`, `resources`, `pool`, `when` and so on.
     #[must_use]
     pub fn with(self, key: &str, value: impl Into<Json>) -> Self {
         self.with_raw(key, value.into().to_string())

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from dagmar.authoring.pipelines import PipelineFunction, pipeline
     from dagmar.authoring.scripts import notebook, shell
     from dagmar.authoring.tasks import TaskFunction, task
+    from dagmar.authoring.waits import run_pipeline, wait
+    from dagmar.client.deployments import Backfill, Deployment, backfill, deploy, start
     from dagmar.client.runs import Run, RunFailed, RunList, runs
     from dagmar.client.steps import RunStep
     from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
@@ -81,10 +83,12 @@ _LAZY_EXPORTS = {
         "when",
     ],
     "authoring.scripts": ["notebook", "shell"],
+    "authoring.waits": ["run_pipeline", "wait"],
     "files": ["Dir", "File", "scratch"],
     "errors": ["Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
+    "client.deployments": ["Backfill", "Deployment", "backfill", "deploy", "start"],
     "client.runs": ["Run", "RunFailed", "RunList", "runs"],
     "client.steps": ["RunStep"],
     "compat.steps": [
@@ -116,9 +120,11 @@ __all__ = [
     "Approval",
     "AsyncPipeline",
     "AsyncPythonTask",
+    "Backfill",
     "Cancelled",
     "Catalog",
     "Conditional",
+    "Deployment",
     "Dir",
     "Error",
     "Fail",
@@ -148,8 +154,10 @@ __all__ = [
     "TaskFunction",
     "always",
     "approval",
+    "backfill",
     "catch",
     "cond",
+    "deploy",
     "directory",
     "dynamic",
     "end_interactive_session",
@@ -175,13 +183,16 @@ __all__ = [
     "pipeline",
     "put_in_catalog",
     "put_object",
+    "run_pipeline",
     "runs",
     "scratch",
     "set_parameter",
     "shell",
+    "start",
     "start_interactive_session",
     "task",
     "track_this",
+    "wait",
     "when",
 ]
 

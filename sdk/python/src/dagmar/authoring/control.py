@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import BUILDER, required_builder
 from dagmar.authoring.graph import Builder, Scope, Step, constant_options
+from dagmar.authoring.options import merge
 from dagmar.authoring.references import (
     Completion,
     Reference,
@@ -18,6 +19,9 @@ from dagmar.authoring.references import (
     node_of,
 )
 from dagmar.errors import PipelineError
+
+if TYPE_CHECKING:
+    from dagmar.authoring.options import Duration
 
 T = TypeVar("T")
 
@@ -164,13 +168,23 @@ def _finalizer(name: str, condition: str) -> Iterator[None]:
     step.keys.update(_group(scope))
 
 
-def approval(message: str = "", *, name: str = "approval", after: object = None) -> bool:
-    """Waits for `dagmar approve`. Pass the result to `after` or `dg.when`. A rejection fails."""
+def approval(
+    message: str = "",
+    *,
+    name: str = "approval",
+    after: object = None,
+    timeout: Duration | None = None,
+) -> bool:
+    """Waits for `dagmar approve`. Pass the result to `after` or `dg.when`.
+
+    The step fails if it is rejected, or if nobody has decided after `timeout`.
+    """
     builder = required_builder("dg.approval")
     text = None
     if isinstance(cast("object", message), Reference):
         text = builder.evaluate(format("{}", message), f"{name}_message")
-    step = builder.add_step(name, {"type": "approval"}, after)
+    keys = constant_options(merge({"type": "approval"}, {"timeout": timeout}))
+    step = builder.add_step(name, keys, after)
     step.keys["message"] = f"${{{step.use(text)}}}" if text else message.replace("${", "$${")
     return cast("bool", Reference(Completion([step], True), bool))
 

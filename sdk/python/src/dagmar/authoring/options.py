@@ -9,11 +9,34 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
-    from datetime import timedelta
+    from datetime import date, timedelta
     from os import PathLike
     from typing import Literal, Union
 
     Duration = Union[int, float, str, timedelta]
+    Event = Literal["failure", "recovery", "late", "missed", "approval", "success"]
+    Period = Literal["hour", "day", "week", "month"]
+    Partition = TypedDict(
+        "Partition", {"every": Period, "from": Union[str, date], "time_zone": str}, total=False
+    )
+
+    class Schedule(TypedDict, total=False):
+        cron: str
+        time_zone: str
+        catch_up: Duration
+
+    class Objects(TypedDict, total=False):
+        prefix: str
+        every: Duration
+
+    class Triggers(TypedDict, total=False):
+        schedule: str | Schedule
+        success: str | Sequence[str]
+        objects: str | Objects
+
+    class AlertRule(TypedDict):
+        on: Event | Sequence[Event]
+        to: str
 
 
 class TaskDefaults(TypedDict, total=False):
@@ -37,6 +60,7 @@ class TaskDefaults(TypedDict, total=False):
     requires: Mapping[str, str]
     priority: int
     mutex: str
+    pool: str
     exclusive: bool
     idempotent: bool
     keep: Sequence[str]
@@ -66,7 +90,11 @@ class CallOptions(TaskOptions, total=False):
 class PipelineOptions(TaskOptions, total=False):
     """Options of `@pipeline`."""
 
-    schedule: str | Mapping[str, str]
+    partition: Mapping[str, Partition]
+    on: Triggers
+    max_runs: int
+    deadline: Duration
+    notify: Sequence[AlertRule]
     time_limit: Duration
     fail_fast: bool
 
@@ -76,6 +104,17 @@ class NestedOptions(TaskDefaults, total=False):
 
     after: object
     "A reference or a list of references for which all of its steps wait."
+
+
+class StepOptions(TypedDict, total=False):
+    """Options of a step that runs no code of its own: `dg.run_pipeline.options(...)`."""
+
+    name: str
+    "The name of the step."
+    description: str
+    "What the step does."
+    after: object
+    "A reference or a list of references to wait for."
 
 
 class MapOptions(TypedDict, total=False):
@@ -117,7 +156,10 @@ _SYNONYMS = {
     "requirements": ["python"],
     "runtime_env": ["python"],
     "cache_policy": ["cache"],
-    "cron": ["schedule"],
+    "cron": ["on"],
+    "schedule": ["on"],
+    "max_active_runs": ["max_runs"],
+    "sla": ["deadline"],
     "task_id": ["name"],
     "concurrency": ["max_parallel"],
     "max_workers": ["max_parallel"],

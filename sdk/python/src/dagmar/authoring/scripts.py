@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import required_builder
-from dagmar.authoring.documents import KINDS
 from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, has_references
 from dagmar.authoring.options import CallOptions, check_task_options, merge
+from dagmar.authoring.parameters import KINDS, unparsed
 from dagmar.authoring.references import Completion, Reference, Variable, node_of
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
@@ -102,7 +102,8 @@ class Shell(_Script):
         `returns` names variables that the script sets, optionally with their types:
         `{"rows": int, "table": dg.File}`. Several of them are returned as a tuple.
         """
-        return self._add("shell", {"command": script}, returns, inputs)
+        texts = {name: unparsed(value) for name, value in inputs.items()}
+        return self._add("shell", {"command": script}, returns, texts)
 
     def _declaration(self, cls: type | None) -> dict[str, str]:
         return {"type": KINDS[cls]} if cls in KINDS else {}

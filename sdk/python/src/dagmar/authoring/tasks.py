@@ -278,9 +278,9 @@ def task(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     `retry` counts attempts, including the first: `retry=3` retries twice.
 
     The other options are `name` and `description`; `timeout`, `idempotent`, `exclusive` and `mutex`
-    for attempts; `cpus`, `memory`, `gpus`, `resources`, `requires` and `priority` for scheduling;
-    `python`, `container`, `env`, `secrets`, `working_dir`, `reuse` and `warm` for the process;
-    `cache`, `trace` and `varies` for caching; and `catalog` and `keep` for files.
+    for attempts; `cpus`, `memory`, `gpus`, `resources`, `requires`, `pool` and `priority` for
+    scheduling; `python`, `container`, `env`, `secrets`, `working_dir`, `reuse` and `warm` for the
+    process; `cache`, `trace` and `varies` for caching; and `catalog` and `keep` for files.
     """
     check_decorator("task", function, options, TaskOptions)
     if function is None:

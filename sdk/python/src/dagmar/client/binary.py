@@ -110,8 +110,8 @@ class Target:
     def command(self, args: Sequence[str]) -> list[str]:
         return [binary(), *args, *self._flags()]
 
-    def query(self, *args: str, stdin: str = "") -> str:
-        return query([*args, *self._flags()], stdin, self.directory)
+    def query(self, *args: str, stdin: str = "", env: Mapping[str, str] | None = None) -> str:
+        return query([*args, *self._flags()], stdin, self.directory, env)
 
     def query_json(self, *args: str) -> Any:
         return json.loads(self.query(*args, "--output", "json"))
@@ -144,13 +144,19 @@ class Target:
         return ["--local"] if self.local else []
 
 
-def query(args: Sequence[str], stdin: str = "", directory: str | None = None) -> str:
+def query(
+    args: Sequence[str],
+    stdin: str = "",
+    directory: str | None = None,
+    env: Mapping[str, str] | None = None,
+) -> str:
     """Runs a command silently and returns its stdout."""
     result = subprocess.run(
         [binary(), *args],
         input=stdin,
         capture_output=True,
         cwd=directory,
+        env=env,
         encoding="utf-8",
         errors="replace",
         check=False,

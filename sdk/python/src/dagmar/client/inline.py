@@ -20,8 +20,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from typing import Any, TextIO
 
+from dagmar.authoring.locations import LOCATION_KEY
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
+from dagmar.errors import PipelineError
 from dagmar.runtime import calls, data, metrics, parameters, proxy, runner
 
 #: The keys of a Python step that need a process of its own.
@@ -29,25 +31,32 @@ _PROCESS_KEYS = (
     *("cache", "trace", "reuse", "timeout"),
     *("container", "python", "requires", "resources"),
 )
+#: The keys of a pipeline that would count the time in a debugger.
+_TIME_KEYS = ("time_limit", "deadline")
 
 
 def adapt(section: Mapping[str, Any]) -> dict[str, Any]:
     """A pipeline or a section whose Python steps can be executed inline."""
-    adapted = {key: value for key, value in section.items() if key != "time_limit"}
-    adapted["steps"] = {name: _adapt_step(step) for name, step in section["steps"].items()}
+    adapted = {key: value for key, value in section.items() if key not in _TIME_KEYS}
+    adapted["steps"] = {name: _adapt_step(name, step) for name, step in section["steps"].items()}
     return adapted
 
 
-def _adapt_step(step: Mapping[str, Any]) -> dict[str, Any]:
+def _adapt_step(name: str, step: Mapping[str, Any]) -> dict[str, Any]:
+    if step.get("type") == "run":
+        raise PipelineError(
+            f"{step[LOCATION_KEY]}: `{name}` starts a deployed pipeline, which needs a coordinator;"
+            " replace `inline=True` with `on=CLUSTER`, or call the pipeline to add its steps"
+        )
     if step.get("command_type") == "python":
         kept = {key: value for key, value in step.items() if key not in _PROCESS_KEYS}
         return {**kept, "warm": False}
-    if "command" in step:
+    if "command" in step or "until" in step:
         # The step may start a run of its own.
         return {**step, "env": {**step.get("env", {}), proxy.SOCKET_VARIABLE: ""}}
     bodies = {key: adapt(step[key]) for key in ("branch", "default") if key in step}
     if "branches" in step:
-        bodies["branches"] = {name: adapt(body) for name, body in step["branches"].items()}
+        bodies["branches"] = {key: adapt(body) for key, body in step["branches"].items()}
     return {**step, **bodies}
 
 

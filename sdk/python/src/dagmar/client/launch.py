@@ -122,10 +122,11 @@ class _Call:
         kwargs: Mapping[str, Any],
         own_options: Sequence[str] = (),
     ) -> None:
+        from dagmar.authoring.parameters import partition_types
         from dagmar.client.submission import RunOptions
 
         self._pipeline, self._method = pipeline, method
-        declared = pipeline.signature.parameters
+        declared = {*pipeline.signature.parameters, *partition_types(pipeline)}
         keywords = {name: value for name, value in kwargs.items() if name in declared}
         options = {name: value for name, value in kwargs.items() if name not in declared}
         options.update(options.pop(_OPTIONS_KEYWORD, {}))
@@ -139,7 +140,10 @@ class _Call:
                 hint = _hint(pipeline, name, known)
                 raise _error(pipeline, method, f"has no parameter or option `{name}`{hint}")
 
-        self.arguments = _bind(pipeline, method, args, keywords)
+        # A run is for a partition even if the function does not take it.
+        unnamed = (declared - {*pipeline.signature.parameters}) & {*keywords}
+        partition = {name: keywords.pop(name) for name in unnamed}
+        self.arguments = {**_bind(pipeline, method, args, keywords), **partition}
         self.flags = {name: bool(options.pop(name, False)) for name in own_options}
         self.options = cast("RunOptions", options)
         if not options.get("parameters_file"):
@@ -165,10 +169,14 @@ class _Call:
         )
 
     def _check_complete(self) -> None:
+        from dagmar.authoring.parameters import is_set_by_engine
+
         missing = [
             name
             for name, declared in self._pipeline.signature.parameters.items()
-            if declared.default is declared.empty and name not in self.arguments
+            if declared.default is declared.empty
+            and name not in self.arguments
+            and not is_set_by_engine(self._pipeline, name)
         ]
         if missing:
             names = ", ".join(f"`{name}`" for name in missing)

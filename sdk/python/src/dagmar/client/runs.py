@@ -106,7 +106,10 @@ class Run:
 
     @property
     def parameters(self) -> Mapping[str, Any]:
-        """The arguments of a `@pipeline`. For other pipelines, all final parameters as JSON."""
+        """The arguments of a `@pipeline`. For other pipelines, all final parameters as JSON.
+
+        Dates, times and enums are text, as `-p` takes them.
+        """
         log = self.log
         if _is_from_function(log):
             return LazyValues(self._store, visible(log["parameters_at_start"]))
@@ -354,8 +357,8 @@ def runs(
 ) -> RunList:
     """Returns the runs of this directory or of a cluster, newest first.
 
-    `pipeline` is a pipeline or its name. `status` is one or several of `running`, `succeeded`,
-    `failed`, `cancelled` and `interrupted`.
+    `pipeline` is a pipeline or its name. `status` is one or several of `queued`, `running`,
+    `succeeded`, `failed`, `cancelled` and `interrupted`.
     """
     if pipeline is None or isinstance(pipeline, str):
         name, retry = pipeline, None

@@ -150,6 +150,8 @@ def view(stored: Any) -> Any:
         return {key: view(item) for key, item in stored.items()}
     if OBJECT_KEY in stored:
         return stored[OBJECT_KEY]
+    if stored.get(EXPRESSION_KEY) in values.PARSERS:
+        return view(stored["of"][0])
     if EXPRESSION_KEY in stored:
         return view(stored["of"]) if stored[EXPRESSION_KEY] == "tuple" else "<computed>"
     if _is_large(stored):

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
+    from dagmar.authoring.options import AlertRule, Partition, Triggers
     from dagmar.client.runs import Run
     from dagmar.client.submission import Program, RunOptions
     from dagmar.compat.steps import Body, Duration, Function, Names, Target
@@ -32,9 +33,11 @@ _NESTED_SETTINGS = ("fail_fast", "time_limit")
 #: What to do instead of giving another setting to a nested pipeline.
 _NESTED_ADVICE = {
     "parameters": "declare them on the top-level pipeline, or use `Section(…, parameters={…})`",
-    "schedule": "set it on the top-level pipeline",
     "time_limit": "set a `timeout` on each of its steps",
-    "fail_fast": "set it on the top-level pipeline",
+    **dict.fromkeys(
+        ("fail_fast", "partition", "on", "max_runs", "deadline", "notify"),
+        "set it on the top-level pipeline",
+    ),
 }
 
 #: Arguments of `execute` in Magnus and runnable that have no equivalent.
@@ -57,7 +60,11 @@ class Pipeline(locations.Located):
         start_at: Target | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_limit: Duration | None = None,
-        schedule: str | Mapping[str, str] | None = None,
+        partition: Mapping[str, Partition] | None = None,
+        on: Triggers | None = None,
+        max_runs: int | None = None,
+        deadline: Duration | None = None,
+        notify: Sequence[AlertRule] | None = None,
         env: Mapping[str, Any] | None = None,
         working_dir: str | PathLike[str] | None = None,
         container: str | None = None,
@@ -80,7 +87,11 @@ class Pipeline(locations.Located):
             fail_fast=fail_fast,
             parameters=parameters,
             time_limit=time_limit,
-            schedule=schedule,
+            partition=partition,
+            on=on,
+            max_runs=max_runs,
+            deadline=deadline,
+            notify=notify,
             env=env,
             working_dir=working_dir,
             container=container,

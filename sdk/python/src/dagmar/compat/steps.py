@@ -63,6 +63,7 @@ class TaskOptions(StepOptions, total=False):
     priority: int
     exclusive: bool
     mutex: str
+    pool: str
     idempotent: bool
     env: Mapping[str, Any]
     working_dir: str | PathLike[str]
@@ -354,9 +355,18 @@ class Approval(Step):
 
     kind = "approval"
 
-    def __init__(self, name: str, message: str = "", **options: Unpack[StepOptions]) -> None:
+    def __init__(
+        self,
+        name: str,
+        message: str = "",
+        *,
+        timeout: Duration | None = None,
+        **options: Unpack[StepOptions],
+    ) -> None:
         super().__init__(name, **options)
         self.keys = {"message": message, **self.keys}
+        if timeout is not None:
+            self.keys["timeout"] = timeout
 
 
 class Success(Step):

@@ -21,7 +21,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from io import BytesIO
 from typing import Any, BinaryIO, Protocol
 
@@ -85,6 +85,40 @@ def _fill(results: list[Any], indices: list[int], fill: Any) -> list[Any]:
     return [fill if index in failed else next(remaining) for index in range(count)]
 
 
+def to_text(value: Any) -> Any:
+    """The text for a date, a time or a member of an enum. Any other value is returned as it is."""
+    if hasattr(type(value), "__members__"):
+        has_text_values = all(type(member.value) is str for member in type(value))
+        return value.value if has_text_values else value.name
+    return value.isoformat() if hasattr(type(value), "isoformat") else value
+
+
+def _parse_time(class_name: str, value: Any) -> Any:
+    if type(value) is not str:
+        return value
+    import datetime
+
+    # Python before 3.11 does not accept the suffix Z.
+    return getattr(datetime, class_name).fromisoformat(re.sub("[Zz]$", "+00:00", value))
+
+
+def _parse_member(value: Any, cls: Any) -> Any:
+    if type(value) is not str:
+        return value
+    members = {to_text(member): member for member in cls}
+    if value not in members:
+        raise ValueError(f"{value!r} is not one of {', '.join(members)}")
+    return members[value]
+
+
+#: The operations that undo `to_text` for a parameter of a run, which is their first operand. They
+#: leave None, and a value that the client had to pickle, as it is.
+PARSERS: dict[str, Callable[..., Any]] = {
+    "date": partial(_parse_time, "date"),
+    "datetime": partial(_parse_time, "datetime"),
+    "member": _parse_member,
+}
+
 #: The operations of an expression, besides `parameter` and `failed_indices`, which read a `Source`.
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
@@ -101,6 +135,8 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     "add": lambda *terms: reduce(operator.add, terms),
     "invert": lambda value: not value if isinstance(value, bool) else ~value,
     "glob": _files,
+    "text": to_text,
+    **PARSERS,
     **{
         name.rstrip("_"): getattr(operator, name)
         for group in (

@@ -1,0 +1,1 @@
+SELECT sum(orders), sum(revenue) FROM daily_revenue WHERE day = getvariable('day');

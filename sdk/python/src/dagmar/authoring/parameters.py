@@ -1,0 +1,180 @@
+"""The parameters of a run, from the signature of its pipeline.
+
+Dates, times and enums are text in the engine, so that a client without Python can set them. The
+steps that receive them parse that text.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import os
+from collections.abc import Mapping
+from datetime import date, datetime
+from inspect import Parameter
+from typing import TYPE_CHECKING, Any, Literal, Optional, get_args, get_origin
+
+from dagmar.authoring import hints
+from dagmar.authoring.graph import Builder, Inputs
+from dagmar.authoring.references import Expression, Reference, Variable, computed, node_of
+from dagmar.authoring.signatures import VARIADIC, argument_descriptions, bind
+from dagmar.errors import PipelineError
+from dagmar.files import Dir, File
+from dagmar.runtime import values
+
+if TYPE_CHECKING:
+    from dagmar.authoring.pipelines import PipelineFunction
+
+#: The engine's name for each type.
+KINDS: dict[type | None, str] = {
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "text",
+    list: "list",
+    dict: "object",
+    File: "file",
+    Dir: "dir",
+}
+_SCHEDULED_TIME = "scheduled_time"
+
+
+def declare(
+    builder: Builder, pipeline: PipelineFunction[..., Any], arguments: Mapping[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The declarations of a pipeline's parameters, and its encoded arguments."""
+    declared = list(pipeline.signature.parameters.values())
+    for parameter in declared:
+        if parameter.kind in VARIADIC or not parameter.name.isascii() or parameter.name[0] == "_":
+            raise PipelineError(
+                f"`{pipeline.name}` cannot take `{str(parameter).partition(':')[0]}`: each"
+                " parameter of a run needs a name of its own, in ASCII and without a leading `_`"
+            )
+    by_keyword = inspect.Signature([it.replace(kind=it.KEYWORD_ONLY) for it in declared])
+    of_partition = partition_types(pipeline)
+    own = {name: value for name, value in arguments.items() if name not in of_partition}
+    given = bind(pipeline.name, by_keyword, (), own, partial=True).arguments
+    descriptions = argument_descriptions(pipeline.__doc__)
+    declarations = {}
+    # The engine declares and validates these, and knows more spellings, such as `2026-12`.
+    encoded = {name: values.to_text(arguments[name]) for name in of_partition if name in arguments}
+    for parameter in declared:
+        name, known = parameter.name, {}
+        if name in of_partition:
+            _check_partition_argument(pipeline.name, parameter, of_partition[name])
+            continue
+        if parameter.default is not parameter.empty:
+            known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
+        if name in given:
+            known["argument"] = given[name]
+        keys, known = _encode(builder.encoder(), parameter, known)
+        if name in given:
+            encoded[name] = known.pop("argument")
+        description = {"description": descriptions[name]} if name in descriptions else {}
+        declarations[name] = {**keys, **known, **description}
+    return declarations, encoded
+
+
+def references(builder: Builder, pipeline: PipelineFunction[..., Any]) -> dict[str, Reference]:
+    """What the body of the top-level pipeline is called with."""
+    declared, of_partition = pipeline.signature.parameters, partition_types(pipeline)
+    builder.variables.taken.update(declared, of_partition)
+    found = {}
+    for name, parameter in declared.items():
+        hint = parameter.annotation
+        if hint is Any:
+            hint = of_partition.get(name, Any)
+        variable = Variable(name, builder.root, is_list=hints.class_of(hint) is list)
+        variable.has_none_default = parameter.default is None
+        cls = _parsed_class(hint)
+        if cls is None:
+            found[name] = Reference(variable, hint)
+            continue
+        text = Reference(variable, str)
+        hint = Optional[hint] if variable.has_none_default else hint
+        if issubclass(cls, enum.Enum):
+            found[name] = computed("member", text, cls, hint=hint)
+        else:
+            found[name] = computed(cls.__name__, text, hint=hint)
+    return found
+
+
+def unparsed(value: object) -> object:
+    """For a parameter that steps parse, its text. Any other value is returned as it is."""
+    node = node_of(value)
+    is_parsed = isinstance(node, Expression) and node.operation in values.PARSERS
+    return node.operands[0] if isinstance(node, Expression) and is_parsed else value
+
+
+def partition_types(pipeline: PipelineFunction[..., Any]) -> dict[str, type]:
+    """The parameters with the key, the start and the end of the partition."""
+    partition = pipeline._options.get("partition")
+    types: dict[str, type] = {}
+    # The compiler reports a malformed one.
+    for name, settings in partition.items() if isinstance(partition, Mapping) else ():
+        is_hourly = isinstance(settings, Mapping) and settings.get("every") == "hour"
+        types[name] = datetime if is_hourly else date
+        types[f"{name}_start"] = types[f"{name}_end"] = datetime
+    return types
+
+
+def is_set_by_engine(pipeline: PipelineFunction[..., Any], name: str) -> bool:
+    """Whether a run needs no value for this parameter, although it has no default."""
+    triggers = pipeline._options.get("on")
+    is_scheduled = isinstance(triggers, Mapping) and "schedule" in triggers
+    return name in partition_types(pipeline) or (is_scheduled and name == _SCHEDULED_TIME)
+
+
+def _check_partition_argument(pipeline: str, parameter: Parameter, expected: type) -> None:
+    subject = f"`{parameter.name}` of `{pipeline}` comes from the partition"
+    if parameter.default is not parameter.empty:
+        raise PipelineError(f"{subject}, so its default has no effect; remove it")
+    if parameter.annotation not in (Any, str, expected):
+        raise PipelineError(
+            f"{subject}, so it cannot be {hints.describe(parameter.annotation)}; annotate it as"
+            f" `datetime.{expected.__name__}` or `str`"
+        )
+
+
+def _parsed_class(hint: Any) -> type | None:
+    """The class of a type, or of an optional one, whose values are text in the engine."""
+    options = [option for option in hints.alternatives(hint) if option is not hints.NONE]
+    cls = hints.class_of(options[0]) if len(options) == 1 else None
+    # Combinations of flags have no names, and a base class has no members.
+    if cls is not None and issubclass(cls, enum.Enum) and not issubclass(cls, enum.Flag):
+        return cls if cls.__members__ else None
+    return cls if cls in (date, datetime) else None
+
+
+def _encode(
+    encoder: Inputs, parameter: Parameter, known: dict[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The keys that give a parameter its type, and its known values in encoded form."""
+    hint = parameter.annotation
+    cls, parsed = hints.class_of(hint), _parsed_class(hint)
+    if cls in (File, Dir) and all(type(value) is cls for value in known.values()):
+        return {"type": KINDS[cls]}, {key: os.fspath(value) for key, value in known.items()}
+    encoded: dict[str, Any] = {}
+    for key, value in known.items():
+        if cls is list and value is not None:
+            # The elements of an array would each be pickled.
+            items = value.tolist() if getattr(value, "ndim", None) == 1 else value
+            encoded[key] = encoder.encode_items(items, parameter.name)
+        elif type(value) is parsed:
+            encoded[key] = values.to_text(value)
+        else:
+            encoded[key] = encoder.encode(value, parameter.name)
+    keys: dict[str, Any] = {}
+    if cls is not None and cls is parsed:
+        is_enum = issubclass(cls, enum.Enum)
+        members: Any = cls
+        keys = {"choices": [*map(values.to_text, members)]} if is_enum else {"type": cls.__name__}
+        cls = str
+    elif get_origin(hint) is Literal and {*map(type, get_args(hint))} in ({str}, {int}):
+        keys, cls = {"choices": [*get_args(hint)]}, type(get_args(hint)[0])
+    elif hint is Any and type(parameter.default) in (bool, int, float, str):
+        cls = type(parameter.default)
+    # For the engine, `None` and `float("inf")` are not numbers.
+    classes = (int, float) if cls is float else (cls,)
+    fits = all(type(value) in classes for value in encoded.values())
+    return {"type": KINDS.get(cls, "any"), **keys} if fits else {"type": "any"}, encoded
