@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dagmar.authoring.options import Duration
 
 #: The defaults of a pipeline that also apply to a polled command.
-_POLL_DEFAULTS = ("env", "secrets", "container", "working_dir", "requires")
+_POLL_DEFAULTS = ("env", "secrets", "container", "python", "working_dir", "requires")
 
 
 def wait(
@@ -40,8 +40,8 @@ def wait(
 ) -> object:
     """Waits for a `duration`, for the time `at`, or `until` a shell command succeeds.
 
-    The command runs `every` so often, and receives the other keywords as variables. Pass the result
-    to the `after` of the steps that must wait. The step fails after `timeout`.
+    The command runs at the interval `every` until `timeout`, and receives the other keywords as
+    variables. Pass the result to the `after` of the steps that must wait.
     """
     builder = required_builder("dg.wait")
     if sum(condition is not None for condition in (duration, at, until)) != 1:
