@@ -72,11 +72,11 @@ impl RunFilter {
         state.is_empty() && pipeline.is_none() && tag.is_none() && since.is_none()
     }
 
-    /// The query for the runs that may match. It cannot distinguish interrupted runs from running
-    /// ones.
+    /// The query for the runs that may match. It cannot distinguish queued and interrupted runs from
+    /// running ones.
     pub fn query(&self) -> ListRunsQuery {
         let status = |state: &StateChoice| match state {
-            StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,
+            StateChoice::Queued | StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,
             StateChoice::Done => RunStatus::Succeeded,
             StateChoice::Failed => RunStatus::Failed,
             StateChoice::Cancelled => RunStatus::Cancelled,
@@ -95,6 +95,7 @@ impl RunFilter {
             RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
                 StateChoice::Running
             }
+            RunState::Queued => StateChoice::Queued,
             RunState::Interrupted => StateChoice::Interrupted,
             RunState::Succeeded => StateChoice::Done,
             RunState::Failed => StateChoice::Failed,
@@ -116,6 +117,7 @@ pub enum StateChoice {
     Failed,
     Cancelled,
     Interrupted,
+    Queued,
 }
 
 pub fn parse_since(text: &str) -> Result<WallTime, String> {

@@ -21,10 +21,17 @@ variable "store" {
   description = "Object store URL, such as s3://BUCKET/PREFIX; required with three coordinators"
 }
 
+variable "watched_prefixes" {
+  type        = list(string)
+  default     = []
+  description = "Prefixes that pipelines can watch for new objects, such as s3://BUCKET/PREFIX"
+}
+
 locals {
   alone   = ["coordinator", "--data", "/data", "--listen", "0.0.0.0:7420"]
   members = length(var.members) > 0 ? ["--members", join(",", var.members)] : []
   store   = var.store != "" ? ["--store", var.store] : []
+  watched = [for url in var.watched_prefixes : "--allow-input=${url}"]
 }
 
 job "dagmar-coordinator" {
@@ -91,7 +98,7 @@ job "dagmar-coordinator" {
       config {
         image        = var.image
         network_mode = "host"
-        args         = concat(local.alone, local.members, local.store)
+        args         = concat(local.alone, local.members, local.store, local.watched)
       }
 
       volume_mount {

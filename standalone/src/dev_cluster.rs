@@ -217,7 +217,7 @@ impl DevCluster {
         let _ = fs::remove_file(&address_file);
         let listen = if address.is_empty() { "127.0.0.1:0" } else { address };
         let store = format!("file://{}", self.0.join(STORE).display());
-        let common = ["coordinator", "--listen", listen, "--allow-any-url"];
+        let common = ["coordinator", "--listen", listen, "--allow-any-url", "--allow-any-input"];
         let replicated = ["--members", members, "--store", &store];
         let replicated = if members.contains(',') { &replicated[..] } else { &[] };
         let mut child = self.spawn(name, &[&common, replicated].concat())?;

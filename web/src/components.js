@@ -4,7 +4,7 @@ import { h } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import htm from "htm";
 import { canModifyRuns, expandLargeValues, sleep, untilVisible } from "ui/api";
-import { describeValue, isInterrupted, statusStyle } from "ui/format";
+import { describeValue, isInterrupted, isQueued, statusStyle } from "ui/format";
 
 export const html = htm.bind(h);
 
@@ -53,7 +53,7 @@ export function IfAuthorized({ children }) {
 export function RunState({ run }) {
   return isInterrupted(run)
     ? html`<${Status} status="INTERRUPTED" reason=${`to continue: dagmar resume ${run.runId}`} />`
-    : html`<${Status} status=${run.status} reason=${run.reason} />`;
+    : html`<${Status} status=${isQueued(run) ? "QUEUED" : run.status} reason=${run.reason} />`;
 }
 
 export function Status({ status, reason }) {

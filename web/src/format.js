@@ -18,12 +18,14 @@ const STATUS_STYLES = {
   ATTEMPT_STATUS_FAILED: ["failed", "✗", "failed"],
   ATTEMPT_STATUS_CANCELLED: ["cancelled", "⊘", "cancelled"],
   CACHED: ["done", "✓", "cached"],
+  QUEUED: ["waiting", "◌", "queued"],
   INTERRUPTED: ["cancelled", "⏸", "interrupted"],
   ATTEMPT_STATUS_LOST: ["failed", "✗", "worker lost"],
   ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "outcome unknown"],
 };
 
 export const isInterrupted = (run) => run.state === "RUN_STATE_INTERRUPTED";
+export const isQueued = (run) => run.state === "RUN_STATE_QUEUED";
 export const isPaused = (run) => run.state === "RUN_STATE_PAUSED";
 
 // Changes when a run is retried, interrupted or resumed, which invalidates its streams.

@@ -38,6 +38,8 @@ export function Run({ runId, path, setError }) {
       <h1><a href=${routeUrl("run", runId)}>${runId}</a></h1>
       <${RunState} run=${run} />
       <a href=${routeUrl("pipeline", run.pipeline)} title="Run history">${run.pipeline}</a>
+      ${run.version > 0 && html`<span class="muted">version ${run.version}</span>`}
+      ${run.partition && html`<span class="tag" title="Partition">${run.partition}</span>`}
       ${run.tag && html`<span class="tag">${run.tag}</span>`}
       <${Elapsed} run=${run} />
       <span class="muted">${formatDateTime(parseTime(run.submitTime))}</span>
@@ -181,12 +183,33 @@ function RunDetails({ runId, run }) {
   const hasChanged = !isRunning(run) && JSON.stringify(initial) !== JSON.stringify(final);
   return html`
     <h2>Summary</h2>
+    <${Trigger} context=${value?.record?.context} />
     <${Explanations} runId=${runId} path="" revision=${revisionOf(run)} />
     <${Logs} runId=${runId} path="" run=${run} />
     <${Values} title="Parameters" values=${initial} />
     ${hasChanged && html`<${Values} title="Final parameters" values=${final} />`}
     ${!isRunning(run) &&
       html`<${Artifacts} key=${runId} runId=${runId} step="" revision=${run.generation} />`}`;
+}
+
+// The events that started a run, in the words of `dagmar show`.
+function Trigger({ context = {} }) {
+  const { deployment = {}, scheduledTime } = context;
+  const { trigger, upstreamRuns = [], object, backfill, idempotencyKey } = deployment;
+  const user = (context.firstSubmitter ?? context.submitter)?.name;
+  const isChild = trigger === "TRIGGER_KIND_PARENT";
+  const relation = isChild ? "a step of" : "success of";
+  const events = [
+    scheduledTime && `schedule at ${formatDateTime(parseTime(scheduledTime))}`,
+    trigger === "TRIGGER_KIND_MANUAL" && `started by ${user}`,
+    isChild && upstreamRuns.length === 0 && "a step of another run",
+    ...upstreamRuns.map((id) => html`${relation} <a href=${routeUrl("run", id)}>${id}</a>`),
+    object && `new object ${object}`,
+    backfill && `backfill ${backfill}`,
+    idempotencyKey && `idempotency key ${idempotencyKey}`,
+  ].filter(Boolean);
+  if (events.length === 0) return null;
+  return html`<p>Trigger: ${events.flatMap((event) => ["; ", event]).slice(1)}</p>`;
 }
 
 function StepDetails({ runId, path, run, setError, refresh }) {

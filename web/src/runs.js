@@ -5,7 +5,7 @@ import { call } from "ui/api";
 import { RunState, ScrollBox, html, usePolling } from "ui/components";
 import {
   firstSubmittedAt, formatAge, formatCounts, formatDateTime, formatDuration, isInterrupted,
-  isRunning, parseTime, routeUrl,
+  isQueued, isRunning, parseTime, routeUrl,
 } from "ui/format";
 
 // Maps the values of `dagmar ls --state` to API statuses.
@@ -15,6 +15,7 @@ const STATUSES = {
   failed: "FAILED",
   cancelled: "CANCELLED",
   interrupted: "RUNNING",
+  queued: "RUNNING",
 };
 
 // Filters are part of the URL, so that a list can be bookmarked and shared.
@@ -69,10 +70,11 @@ export function Runs({ filter, setFilter, setError }) {
 
 async function loadRuns(filter, pageCount, signal) {
   const request = toRequest(filter);
-  // Interrupted runs count as running in the API.
+  // Queued and interrupted runs count as running in the API.
   const matches = (run) =>
     request.statuses?.[0] !== "RUN_STATUS_RUNNING"
-    || isInterrupted(run) === (filter.status === "interrupted");
+    || (isInterrupted(run) === (filter.status === "interrupted")
+      && isQueued(run) === (filter.status === "queued"));
   const runs = [];
   let next = "";
   for (let page = 0; page < pageCount; page++) {

@@ -103,6 +103,9 @@ impl ProgressView {
             let reason = escaped(&summary.reason);
             lines.push(note(format!("  {reason}: dagmar resume {}", summary.run_id)));
         }
+        if summary.state() == RunState::Queued {
+            lines.push(note(format!("  queued: dagmar why {}", summary.run_id)));
+        }
         if omitted > 0 {
             let steps = display::format_count(omitted, "more step");
             lines.push(note(format!("  {steps} (total: {})", counts_text(&summary))));

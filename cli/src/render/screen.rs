@@ -137,6 +137,7 @@ const CANCELLED: StatusMark = mark("⊘", "canc", "cancelled", Some(AnsiColor::Y
 const RUNNING: StatusMark = mark("●", "run", "running", Some(AnsiColor::Blue));
 const WAITING: StatusMark = mark("◐", "wait", "waiting", None);
 const SKIPPED: StatusMark = mark("–", "skip", "skipped", None);
+pub const QUEUED: StatusMark = mark("◐", "wait", "queued", None);
 /// The run's process is gone; `resume` continues it.
 pub const INTERRUPTED: StatusMark = mark("⏸", "intr", "interrupted", Some(AnsiColor::Yellow));
 /// A schedule was due, but no run started.

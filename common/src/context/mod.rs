@@ -4,6 +4,7 @@
 //! and used in memory, so a new field needs only a line there.
 
 mod scalars;
+mod trigger;
 
 use std::fmt;
 
@@ -126,8 +127,11 @@ impl RunContext {
         Ok(())
     }
 
-    /// The name of the pipeline, or else that of its file.
+    /// The name under which the pipeline is deployed, or else its own name, or that of its file.
     pub fn pipeline(&self) -> &str {
+        if let Some(deployment) = &self.deployment {
+            return &deployment.pipeline;
+        }
         if self.pipeline_name.is_empty() { &self.pipeline_file } else { &self.pipeline_name }
     }
 

@@ -24,7 +24,7 @@ pub fn run_status(status: RunStatus) -> &'static str {
 /// The same for a run that may be interrupted. Magnus has no paused state.
 pub fn run_state(state: RunState) -> &'static str {
     match state {
-        RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
+        RunState::Queued | RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
             run_status(RunStatus::Running)
         }
         RunState::Interrupted => "INTERRUPTED",

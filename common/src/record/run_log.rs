@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 
 use super::{NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
+use crate::context::TriggerKind;
 use crate::ids::{Digest, RunId};
 use crate::limits::FOLDED_FRAMES_MAX;
 use crate::time::WallTime;
@@ -26,6 +27,11 @@ pub struct RunSummary {
     pub first_submitted_at: Option<WallTime>,
     pub ended_at: Option<WallTime>,
     pub counts: NodeCounts,
+    /// The key of the partition; may be empty.
+    pub partition: String,
+    /// The version of the deployed pipeline; 0 for other runs.
+    pub version: u32,
+    pub trigger: TriggerKind,
 }
 
 impl RunSummary {
@@ -38,6 +44,7 @@ impl RunSummary {
     }
 
     pub fn of(record: &RunRecord, pipeline: &str) -> Self {
+ let (deployment, partition) = (record.context.deployment.as_ref(), record.context.partition.as_ref());
         RunSummary {
             run_id: record.run_id.clone(),
             tag: record.tag.clone(),
@@ -55,6 +62,9 @@ impl RunSummary {
             },
             ended_at: record.ended_at,
             counts: record.counts,
+partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
+version: deployment.map_or(0, |it| it.version),
+trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
         }
     }
 }

@@ -6,6 +6,7 @@ use super::{RunRecord, RunStatus, RunSummary};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RunState {
+    Queued,
     Running,
     Paused,
     AwaitingApproval,
@@ -15,7 +16,7 @@ pub enum RunState {
     Cancelled,
 }
 
-/// Why a run that has not ended needs somebody to act.
+/// Why a run that has not ended does not simply proceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RunHold {
     /// Running steps finish, and no others start.
@@ -24,6 +25,8 @@ pub enum RunHold {
     AwaitingApproval,
     /// The process that owned the run is gone.
     Interrupted,
+    /// No step starts until other runs of the deployed pipeline have ended.
+    Queued,
 }
 
 impl RunState {
@@ -33,6 +36,7 @@ impl RunState {
             (RunStatus::Running, Some(RunHold::Paused)) => RunState::Paused,
             (RunStatus::Running, Some(RunHold::AwaitingApproval)) => RunState::AwaitingApproval,
             (RunStatus::Running, Some(RunHold::Interrupted)) => RunState::Interrupted,
+            (RunStatus::Running, Some(RunHold::Queued)) => RunState::Queued,
             (RunStatus::Succeeded, _) => RunState::Succeeded,
             (RunStatus::Failed, _) => RunState::Failed,
             (RunStatus::Cancelled, _) => RunState::Cancelled,
@@ -41,6 +45,7 @@ impl RunState {
 
     pub fn hold(self) -> Option<RunHold> {
         match self {
+            RunState::Queued => Some(RunHold::Queued),
             RunState::Paused => Some(RunHold::Paused),
             RunState::AwaitingApproval => Some(RunHold::AwaitingApproval),
             RunState::Interrupted => Some(RunHold::Interrupted),
@@ -53,6 +58,7 @@ impl RunState {
     /// The value of `state` in JSON output. Scripts compare it, so it never changes.
     pub fn as_str(self) -> &'static str {
         match self {
+            RunState::Queued => "queued",
             RunState::Running => "running",
             RunState::Paused => "paused",
             RunState::AwaitingApproval => "awaiting_approval",

@@ -7,6 +7,7 @@ mod provider;
 #[cfg(test)]
 mod tests;
 mod url;
+mod watch;
 
 use dagmar_common::error::{Code, Error};
 pub use download::BucketReader;
@@ -14,6 +15,7 @@ pub use pin::{pin_dir, pin_file};
 pub(crate) use provider::{Bucket, Provider, RETRY_TIMEOUT};
 use tokio::runtime::{Builder, Runtime};
 pub use url::{AllowedInputs, ObjectUrl};
+pub use watch::{AllowedPrefixes, ListedObject, WatchedPrefix};
 
 /// Requests that are in flight for one input.
 const CONCURRENT_REQUESTS: usize = 32;

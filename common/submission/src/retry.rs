@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dagmar_api::{RetryRequest, RetrySource, new_request_id};
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode_result;
 use dagmar_common::record::retry::RetrySelection;
@@ -83,7 +83,14 @@ impl SubmissionBuilder<'_> {
             self.notices.info(message);
             Ok(RetrySource::Original)
         };
-        if let Some(owner) = self.other_owner(context)? {
+        if let Some(RunDeployment { pipeline, version, .. }) = &context.deployment {
+            let reason = format!("{run} belongs to version {version} of the deployed pipeline {pipeline}");
+            let help = format!("dagmar retry {run} --latest    uses the current deployment");
+            let source = use_recorded(reason, help.clone())?;
+            self.notices.info(help);
+            return Ok(source);
+        }
+        if let Some(owner) = self.other_user(context)? {
             let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
             return use_recorded(format!("{run} belongs to {owner}"), help);
         }
@@ -127,15 +134,6 @@ impl SubmissionBuilder<'_> {
         }
         let current = self.recompile(record, &recorded, file, options.overrides.clone())?;
         Ok(RetrySource::Current(Box::new(current)))
-    }
-
-    /// The schedule or the other user that started the run. The working tree must not replace their
-    /// code.
-    fn other_owner(&self, context: &RunContext) -> Result<Option<String>, Error> {
-        if let Some(schedule) = context.deployment.as_ref().map(|it| &it.pipeline) {
-            return Ok(Some(format!("the schedule {schedule}")));
-        }
-        self.other_user(context)
     }
 
     /// The name of the user who started the run, unless it is the caller.

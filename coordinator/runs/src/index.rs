@@ -273,6 +273,11 @@ struct LineV1<'a> {
     counts: [u64; 6],
     #[serde(default, skip_serializing_if = "Option::is_none")]
     first: Option<i64>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    partition: String,
+    /// The version of the deployed pipeline, and the number of the trigger's kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    deployed: Option<(u32, i32)>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -304,6 +309,8 @@ impl LineV1<'_> {
             submitted: summary.submitted_at.0,
             ended: summary.ended_at.map(|at| at.0),
             first: summary.first_submitted_at.map(|at| at.0),
+partition: summary.partition.clone(),
+deployed: (summary.version > 0).then_some((summary.version, summary.trigger.into())),
             counts: [
                 counts.waiting,
                 counts.active,
@@ -318,6 +325,7 @@ impl LineV1<'_> {
     /// None if `graph` is not a digest.
     fn summary(self) -> Option<RunSummary> {
         let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
+let (version, trigger) = self.deployed.unwrap_or_default();
         Some(RunSummary {
             run_id: RunId::new(&self.run),
             tag: self.tag,
@@ -335,6 +343,9 @@ impl LineV1<'_> {
             submitted_at: WallTime(self.submitted),
             ended_at: self.ended.map(WallTime),
             first_submitted_at: self.first.map(WallTime),
+partition: self.partition,
+version,
+trigger: trigger.try_into().unwrap_or_default(),
             counts: NodeCounts { waiting, active, succeeded, failed, skipped, cancelled },
         })
     }

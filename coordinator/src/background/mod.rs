@@ -5,6 +5,7 @@ pub(crate) mod archiver;
 pub mod condition_evaluator;
 pub(crate) mod leader_state;
 pub(crate) mod notifications;
+pub mod object_poller;
 pub(crate) mod retention;
 pub mod run_sinks;
 pub(crate) mod tombstones;

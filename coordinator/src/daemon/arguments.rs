@@ -11,6 +11,7 @@ use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
+use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,6 +51,16 @@ pub struct CoordinatorArguments {
     pub cache_size: Option<u64>,
     #[command(flatten)]
     pub destinations: Destinations,
+    /// Prefix that pipelines can watch with `on.objects`, such as s3://BUCKET/PREFIX or
+    /// file:///DIRECTORY (repeatable) [default: none]
+    ///
+    /// The coordinator lists it with its own credentials. Use the same prefixes on every host.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',', global = true)]
+    #[arg(value_parser = parse_watched_prefix)]
+    pub allow_input: Vec<WatchedPrefix>,
+    /// Let pipelines watch every bucket and directory that this coordinator can list
+    #[arg(long, global = true)]
+    pub allow_any_input: bool,
     /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster
     ///
     /// Use the same list on every host. Omit it to run a single coordinator.
@@ -113,6 +124,16 @@ pub enum CoordinatorAction {
         #[arg(long)]
         force: bool,
     },
+}
+
+impl CoordinatorArguments {
+    pub(super) fn allowed_prefixes(&self) -> AllowedPrefixes {
+        if self.allow_any_input { AllowedPrefixes::Any } else { AllowedPrefixes::Below(self.allow_input.clone()) }
+    }
+}
+
+fn parse_watched_prefix(text: &str) -> Result<WatchedPrefix, String> {
+    WatchedPrefix::parse(text).map_err(|error| [error.details, error.help].concat().join("; "))
 }
 
 fn parse_duration(text: &str) -> Result<Span, String> {

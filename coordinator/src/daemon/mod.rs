@@ -36,6 +36,7 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
+use crate::background::object_poller::ObjectPoller;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::RunSinks;
 use crate::grpc::access::AccessGrpc;
@@ -179,6 +180,7 @@ fn run_daemon(
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
     let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
+    let _object_poller = ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
     let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());

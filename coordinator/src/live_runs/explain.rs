@@ -143,6 +143,11 @@ fn render_reason(
                 display::format_bytes(*bytes)
             )]
         }
+        WaitReason::MaxRuns { active, ahead, .. } => {
+            let runs = format_count(*ahead as u64, "queued run");
+            let ahead = (*ahead > 0).then(|| format!("{runs} will start first"));
+            active.iter().map(|run| format!("{run} is active")).chain(ahead).collect()
+        }
         _ => Vec::new(),
     };
     let awaiting_approval = matches!(reason, WaitReason::Approval { .. });
@@ -188,6 +193,12 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
                 "the run is {}: running steps finish, and no new steps start",
                 display::paused(&by)
             )
+        }
+        WaitReason::PartitionInUse { partition, run } => {
+            format!("the run is queued: {run} is active for the same partition, {partition}")
+        }
+        WaitReason::MaxRuns { pipeline, limit, .. } => {
+            format!("the run is queued: {pipeline} has reached `max_runs: {limit}`")
         }
         WaitReason::RunStopping { reason } => format!("the run is stopping: {reason}"),
         WaitReason::Ended { status } => {

@@ -147,7 +147,7 @@ macro_rules! wire_enum {
 
 wire_enum! {
     RunState <=> RunState, run_state_to_wire, run_state_from_wire, "status":
-    Running, Paused, AwaitingApproval, Interrupted, Succeeded, Failed, Cancelled
+    Running, Paused, AwaitingApproval, Interrupted, Succeeded, Failed, Cancelled, Queued
 }
 
 wire_enum! {

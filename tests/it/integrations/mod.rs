@@ -4,6 +4,7 @@ pub mod deliveries;
 pub mod destinations;
 pub mod mlflow;
 pub mod notifications;
+pub mod object_triggers;
 pub mod plugins;
 pub mod schedules;
 pub mod sql;

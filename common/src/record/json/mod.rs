@@ -106,6 +106,9 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json.field("generation", record.generation)?;
         self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;
+        for (name, value) in record.context.origin_fields() {
+            run_config::write_field(&mut self.json, name, &value)?;
+        }
         step::write_parameters(&mut self.json, "parameters_at_start", &record.initial_parameters)?;
         self.json.text_field("submitted", &display::format_time(record.submitted_at))?;
         write_time(&mut self.json, "ended", record.ended_at)?;

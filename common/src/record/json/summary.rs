@@ -16,6 +16,13 @@ pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -
     json.text_field("reason", &summary.reason)?;
     json.text_field("tag", &summary.tag)?;
     json.text_field("pipeline", &summary.pipeline)?;
+    if summary.version > 0 {
+        json.field("version", summary.version)?;
+        json.text_field("trigger", summary.trigger.as_str())?;
+    }
+    if !summary.partition.is_empty() {
+        json.text_field("partition", &summary.partition)?;
+    }
     if is_interrupted {
         json.field("dag_hash", "null")?;
     } else {

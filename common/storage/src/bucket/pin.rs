@@ -146,7 +146,7 @@ fn key_of(url: &ObjectUrl, path: &Path) -> Result<Key, Error> {
     key.map_err(|error| list_error(url, &error.into()))
 }
 
-async fn head(
+pub(super) async fn head(
     store: &dyn ObjectStore,
     url: &ObjectUrl,
     key: &Key,

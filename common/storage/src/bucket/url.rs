@@ -29,7 +29,7 @@ impl ObjectUrl {
         Ok(ObjectUrl { bucket, key })
     }
 
-    fn contains(&self, other: &ObjectUrl) -> bool {
+    pub(super) fn contains(&self, other: &ObjectUrl) -> bool {
         self.bucket == other.bucket && other.key.prefix_matches(&self.key)
     }
 

@@ -48,6 +48,10 @@ impl State {
                 return self.update_backfill(name, id, state);
             }
             PipelineChange::Tick(tick) => return Ok(self.on_tick(name, tick)),
+            PipelineChange::Objects(batch) => {
+                let is_applied = self.deployments.change(name, |pipeline, last_ticket| pipeline.on_objects(batch, last_ticket));
+                return Ok(if is_applied == Some(true) { Reply::Done } else { Reply::Dropped });
+            }
             PipelineChange::Remove => self.deployments.remove(name).map(|pipeline| {
                 pipeline.queued.keys().for_each(|run| self.cancel_number(*run, "pipeline removed"));
             }),
@@ -112,6 +116,7 @@ impl State {
             pipeline
                 .unassigned
                 .retain(|it| is_upstream(&it.upstream) && settings.partition.is_some());
+            pipeline.watch_objects(&settings, activation.objects, entry.wall);
             (pipeline.description, pipeline.children) = (description, children);
             pipeline.settings = settings;
             pipeline.current

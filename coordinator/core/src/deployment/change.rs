@@ -9,7 +9,7 @@ use dagmar_common::ids::RequestId;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::time::WallTime;
 
-use super::{BackfillPlan, BackfillState, PipelineVersion};
+use super::{BackfillPlan, BackfillState, ObjectBatch, ObjectWatch, PipelineVersion};
 use crate::command::Command;
 
 /// Variants are stored by their position, so new ones go at the end.
@@ -40,6 +40,7 @@ pub enum PipelineChange {
         id: u64,
         state: BackfillState,
     },
+    Objects(ObjectBatch),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -54,6 +55,8 @@ pub struct Activation {
     pub children: Vec<String>,
     /// The first time of the schedule from now on. An unchanged schedule keeps its own.
     pub next_time: Option<WallTime>,
+    /// The objects that exist below the watched URL. An unchanged URL keeps its own watch.
+    pub objects: Option<ObjectWatch>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

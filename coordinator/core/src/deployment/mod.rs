@@ -4,10 +4,11 @@
 //! stored version with that ticket, and `apply` removes the ticket as it creates the run. So each
 //! event starts one run, whichever leader is lost in between.
 //!
-//! Only `planner` uses a calendar. It runs in the leader, outside `apply`.
+//! Only `planner` and `ObjectPattern` use a calendar. They run in the leader, outside `apply`.
 
 mod backfill;
 mod change;
+mod objects;
 mod pipeline;
 mod planner;
 mod table;
@@ -16,6 +17,7 @@ pub use backfill::{Backfill, BackfillFilter, BackfillPlan, BackfillState};
 pub use change::{
     Activation, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, ScheduleTick,
 };
+pub use objects::{NewObject, ObjectBatch, ObjectId, ObjectPattern, ObjectWatch};
 pub(crate) use pipeline::{AdmittedRun, TriggerEvent};
 pub use pipeline::{
     Condition, DeployedPipeline, DueRun, MetConditions, PartitionRow, PipelineRun, PipelineVersion,

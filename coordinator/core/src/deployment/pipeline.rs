@@ -10,7 +10,7 @@ use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
-use super::{Backfill, BackfillState};
+use super::{Backfill, BackfillState, ObjectWatch};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeployedPipeline {
@@ -35,6 +35,8 @@ pub struct DeployedPipeline {
     /// Without partitions: the upstream runs that have succeeded since the last trigger.
     pub successes: BTreeMap<String, RunId>,
     pub unassigned: Vec<UnassignedSuccess>,
+    /// Present if the current version has `on.objects`.
+    pub objects: Option<ObjectWatch>,
     /// In the order in which they became due.
     pub due: VecDeque<DueRun>,
     pub backfills: BTreeMap<u64, Backfill>,
@@ -183,6 +185,12 @@ impl DeployedPipeline {
 
     pub fn active_runs_of_backfill(&self, id: u64) -> impl Iterator<Item = RunNo> {
         self.active.iter().filter(move |(_, run)| run.backfill == Some(id)).map(|(run, _)| *run)
+    }
+
+    /// The active run that keeps a queued run waiting because both are for the same partition.
+    pub(crate) fn active_run_for_partition_of(&self, queued: RunNo) -> Option<&RunId> {
+        let partition = self.queued.get(&queued)?.partition?;
+        self.active.values().find(|run| run.partition == Some(partition)).map(|run| &run.id)
     }
 
     /// Whether runs or backfills depend on the numbering of the partitions.

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::graph::ObjectTrigger;
 use dagmar_common::time::WallTime;
 
 use super::DeployedPipeline;
@@ -31,6 +32,8 @@ struct DeploymentIndex {
     by_next_time: BTreeSet<(WallTime, Arc<str>)>,
     /// Pipelines with due runs or unassigned successes.
     with_work: BTreeSet<Arc<str>>,
+    /// Pipelines with `on.objects` that are not paused.
+    watching: BTreeSet<Arc<str>>,
     /// Pairs of an upstream pipeline, which need not be deployed, and one that it triggers.
     edges: BTreeSet<(Arc<str>, Arc<str>)>,
 }
@@ -42,6 +45,9 @@ impl DeploymentIndex {
         if !pipeline.due.is_empty() || !pipeline.unassigned.is_empty() {
             self.with_work.insert(name.clone());
         }
+        if pipeline.objects.is_some() && pipeline.paused_by.is_none() {
+ self.watching.insert(name.clone());
+ }
         let upstream = pipeline.settings.triggers.success.iter();
         self.edges.extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
     }
@@ -51,6 +57,7 @@ impl DeploymentIndex {
             self.by_next_time.remove(&(time, name.clone()));
         }
         self.with_work.remove(name);
+self.watching.remove(name);
         for upstream in &pipeline.settings.triggers.success {
             self.edges.remove(&(upstream.as_str().into(), name.clone()));
         }
@@ -75,6 +82,14 @@ impl Deployments {
     pub fn downstream<'a>(&'a self, upstream: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
         let edges = self.index.edges.range((Arc::from(upstream), Arc::from(""))..);
         edges.take_while(move |(from, _)| **from == *upstream).map(|(_, to)| to)
+    }
+
+    /// The pipelines that the leader polls for new objects.
+    pub fn object_triggers(&self) -> Vec<(Arc<str>, ObjectTrigger)> {
+        let trigger = |name: &Arc<str>| {
+            Some((name.clone(), self.get(name)?.settings.triggers.objects.clone()?))
+        };
+        self.index.watching.iter().filter_map(trigger).collect()
     }
 
     pub(super) fn scheduled_until(&self, now: WallTime) -> impl Iterator<Item = &Arc<str>> {

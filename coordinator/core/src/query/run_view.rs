@@ -182,6 +182,10 @@ impl<'a> RunView<'a> {
             (Some(StopReason::TimeLimit), _) => (None, "time limit".to_owned()),
             (Some(StopReason::Cancelled { reason }), _) => (None, reason.to_string()),
             (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), display::paused(by)),
+            (None, None) if run.awaits_admission => {
+                let pipeline = run.context.fields.pipeline();
+                (Some(RunHold::Queued), format!("waiting for other runs of {pipeline}"))
+            }
             (None, None) => match run.awaited_approvals() {
                 Some(text) => (Some(RunHold::AwaitingApproval), text),
                 None => (None, String::new()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{LogTime, Span};
@@ -17,6 +17,7 @@ use crate::state::worker::{Readiness, WorkerRow};
 
 /// The maximum number of steps listed for a whole run; the rest are only counted.
 const STEPS_LISTED_MAX: usize = 10;
+const RUNS_LISTED_MAX: usize = 10;
 
 /// One reason why a run or a step is not progressing, or what it is doing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +33,20 @@ pub enum WaitReason {
     },
     RunPaused {
         by: Arc<str>,
+    },
+    /// Another run of the deployed pipeline is active for the same partition.
+    PartitionInUse {
+        partition: String,
+        run: RunId,
+    },
+    /// The deployed pipeline has `max_runs` active runs.
+    MaxRuns {
+        pipeline: String,
+        limit: u32,
+        /// The oldest of them.
+        active: Vec<RunId>,
+        /// The queued runs that go first.
+        ahead: usize,
     },
     Ended {
         status: NodeStatus,
@@ -191,6 +206,7 @@ pub fn wait_reasons(
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
     match path.map(|path| find_step(row, path)) {
+        None | Some(Some(_)) if row.awaits_admission => reasons.extend(queue_reason(state, row)),
         None => add_run_reasons((state, running), row, &mut reasons),
         Some(None) => reasons.push(WaitReason::NoSuchStep),
         Some(Some(StepLocation::Row(at))) => {
@@ -204,6 +220,22 @@ pub fn wait_reasons(
         }
     }
     reasons
+}
+
+/// Why a run has not been admitted.
+fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
+    let context = &run.context.fields;
+    let pipeline = state.deployments.get(context.pipeline())?;
+    if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
+        let partition = context.partition.as_ref()?.key.clone();
+        return Some(WaitReason::PartitionInUse { partition, run: other.clone() });
+    }
+    Some(WaitReason::MaxRuns {
+        pipeline: context.pipeline().to_owned(),
+        limit: pipeline.settings.max_runs?,
+        active: pipeline.active_runs().take(RUNS_LISTED_MAX).cloned().collect(),
+        ahead: pipeline.queued.range(..run.number).count(),
+    })
 }
 
 /// Reasons of the steps that wait for something other than another step.

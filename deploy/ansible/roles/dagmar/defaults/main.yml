@@ -18,6 +18,9 @@ dagmar_environment: {}
 # The bucket prefixes that steps can read as inputs, such as [s3://BUCKET/PREFIX].
 dagmar_allowed_inputs: []
 
+# The prefixes that pipelines can watch for new objects, such as [s3://BUCKET/PREFIX].
+dagmar_watched_prefixes: []
+
 # The disk space for each worker's cached files, such as 200GB. The default is 20GB.
 dagmar_cache_size: ""
 

@@ -21,6 +21,10 @@ argument_specs:
         description: Bucket prefixes that steps can read as inputs.
         type: list
         elements: str
+      dagmar_watched_prefixes:
+        description: Prefixes that pipelines can watch for new objects.
+        type: list
+        elements: str
       dagmar_cache_size:
         description: Disk space for each worker's cached files, such as 200GB.
         type: str

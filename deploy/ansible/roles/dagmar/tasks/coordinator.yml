@@ -13,6 +13,7 @@
       --listen 0.0.0.0:{{ dagmar_port }}
       {{ '--members ' + dagmar_addresses if groups['coordinators'] | length > 1 else '' }}
       {{ '--store ' + dagmar_store if dagmar_store != '' else '' }}
+      {{ '--allow-input ' ~ dagmar_watched_prefixes | join(',') if dagmar_watched_prefixes else '' }}
       {{ dagmar_coordinator_options }}
 
 - name: Give all coordinators the same CA

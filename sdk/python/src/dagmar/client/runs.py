@@ -70,6 +70,7 @@ class Run:
         """`running`, `succeeded`, `failed` or `cancelled`.
 
         A run that needs somebody to act is `paused`, `awaiting_approval` or `interrupted`.
+        One that waits for other runs of its deployed pipeline is `queued`.
         """
         return str(self._summary()["state"])
 

@@ -1,0 +1,94 @@
+//! Describes what started a run, for people and in JSON.
+
+use serde_json::{Value as Json, json};
+
+use super::{RunContext, TriggerKind};
+
+impl TriggerKind {
+    /// The value of `trigger` in JSON output. Scripts compare it, so it never changes.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TriggerKind::Unspecified => "unknown",
+            TriggerKind::Manual => "manual",
+            TriggerKind::Schedule => "schedule",
+            TriggerKind::Success => "success",
+            TriggerKind::Object => "object",
+            TriggerKind::Backfill => "backfill",
+            TriggerKind::Parent => "parent",
+        }
+    }
+}
+
+impl RunContext {
+    /// The events that started the run, such as `schedule at 2026-12-02T01:00:00Z`.
+    pub fn describe_trigger(&self) -> Vec<String> {
+        let time = self.scheduled_time.map(|time| format!("schedule at {}", time.rfc3339_seconds()));
+        let mut events = Vec::from_iter(time);
+        let Some(deployment) = &self.deployment else { return events };
+        let runs = deployment.upstream_runs.join(", ");
+        let user = self.owner().map(|user| format!(" by {}", user.name)).unwrap_or_default();
+        match deployment.trigger() {
+            TriggerKind::Manual => events.push(format!("started{user}")),
+            TriggerKind::Parent if runs.is_empty() => events.push("a step of another run".into()),
+            TriggerKind::Parent => events.push(format!("a step of {runs}")),
+            _ if runs.is_empty() => {}
+            _ => events.push(format!("success of {runs}")),
+        }
+        events.extend(deployment.object.iter().map(|url| format!("new object {url}")));
+        events.extend(deployment.backfill.map(|id| format!("backfill {id}")));
+        events.extend(deployment.idempotency_key.iter().map(|key| format!("idempotency key {key}")));
+        events
+    }
+
+    /// The fields of the run log that say what the run is for and what started it, if it has them.
+    pub(crate) fn origin_fields(&self) -> impl Iterator<Item = (&'static str, Json)> {
+        let deployment = self.deployment.as_ref().map(|it| {
+            json!({
+                "pipeline": it.pipeline,
+                "version": it.version,
+                "trigger": it.trigger().as_str(),
+                "upstream_runs": it.upstream_runs,
+                "object": it.object,
+                "backfill": it.backfill,
+                "idempotency_key": it.idempotency_key,
+                "user": self.owner().map(|user| &user.name),
+            })
+        });
+        let partition = self.partition.as_ref().map(|it| {
+            let [start, end] = [it.start_time, it.end_time].map(|at| Some(at?.rfc3339_seconds()));
+            json!({ "key": it.key, "start": start, "end": end })
+        });
+        let time = self.scheduled_time.map(|time| time.rfc3339_seconds().into());
+        let fields = [("deployment", deployment), ("partition", partition), ("scheduled_time", time)];
+        fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::context::RunDeployment;
+    use crate::time::WallTime;
+
+    #[test]
+    fn every_condition_of_a_run_is_named() {
+        let context = RunContext {
+            pipeline_name: "in-the-file".to_owned(),
+            scheduled_time: Some(WallTime(0)),
+            deployment: Some(RunDeployment {
+                pipeline: "deployed".to_owned(),
+                trigger: TriggerKind::Object.into(),
+                upstream_runs: vec!["a-1".to_owned(), "b-1".to_owned()],
+                object: Some("s3://b/k".to_owned()),
+                ..RunDeployment::default()
+            }),
+            ..RunContext::default()
+        };
+        assert_eq!(context.pipeline(), "deployed");
+        assert_eq!(
+            context.describe_trigger(),
+            ["schedule at 1970-01-01T00:00:00Z", "success of a-1, b-1", "new object s3://b/k"]
+        );
+        assert_eq!(RunContext::default().origin_fields().count(), 0);
+    }
+}

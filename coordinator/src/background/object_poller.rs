@@ -1,0 +1,229 @@
+//! Polls the prefixes that deployed pipelines watch, and reports new objects to the state.
+//!
+//! Each bucket has its own queue and threads, so a slow one delays only the pipelines that watch it.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::Error;
+use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
+use dagmar_coordinator_core::deployment::{ObjectId, ObjectPattern, ObjectWatch};
+use dagmar_coordinator_core::effect::Reply;
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::{clock, spawn_thread};
+use dagmar_storage::bucket::{AllowedPrefixes, ListedObject, WatchedPrefix};
+
+use crate::raft::handle::DriverHandle;
+use crate::raft::peers::{LeaderLocation, Roster};
+
+/// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
+const TICK: Duration = Duration::from_secs(1);
+const THREADS_PER_BUCKET_MAX: usize = 8;
+
+/// A handle to the poller, which stops when the last one is dropped.
+#[derive(Clone)]
+pub struct ObjectPoller(Arc<Poller>);
+
+struct Poller {
+    driver: DriverHandle,
+    /// None for a single coordinator.
+    roster: Option<Arc<Roster>>,
+    allowed: AllowedPrefixes,
+    polls: Mutex<Polls>,
+}
+
+#[derive(Default)]
+struct Polls {
+    pipelines: HashMap<Arc<str>, PollStatus>,
+    buckets: HashMap<String, BucketQueue>,
+}
+
+struct PollStatus {
+    url: String,
+    /// The tick at which the last poll was queued.
+    last_poll: Option<Instant>,
+    /// Whether a poll is queued or in progress.
+    is_pending: bool,
+    error: Option<String>,
+}
+
+#[derive(Default)]
+struct BucketQueue {
+    /// Pipelines, each with the URL for which it was queued.
+    waiting: VecDeque<(Arc<str>, String)>,
+    threads: usize,
+}
+
+impl ObjectPoller {
+    pub fn start(
+        driver: DriverHandle,
+        roster: Option<Arc<Roster>>,
+        allowed: AllowedPrefixes,
+    ) -> Result<Self, Error> {
+        let poller = Arc::new(Poller { driver, roster, allowed, polls: Mutex::default() });
+        let weak = Arc::downgrade(&poller);
+        spawn_thread("object-poller", move || serve(&weak))?;
+        Ok(ObjectPoller(poller))
+    }
+
+    /// Lists the prefix of a version that is about to become current, for its `Activation`. Fails
+    /// if the prefix is not allowed or cannot be listed. Blocks; call it outside an async runtime.
+    pub fn baseline(&self, settings: &PipelineSettings) -> Result<Option<ObjectWatch>, Error> {
+        let Some(pattern) = ObjectPattern::of(settings)? else { return Ok(None) };
+        let watch = ObjectWatch::starting_at(clock::wall());
+        let recent = |object: ListedObject| Some(id_of(&object)).filter(|id| watch.is_new(*id));
+        let existing = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent)?;
+        Ok(Some(watch.with_existing(existing)))
+    }
+
+    /// Why the last poll for a pipeline has failed. Only the leader knows.
+    pub fn error_of(&self, pipeline: &str) -> Option<String> {
+        self.0.lock().pipelines.get(pipeline)?.error.clone()
+    }
+}
+
+fn serve(poller: &Weak<Poller>) {
+    while let Some(poller) = poller.upgrade() {
+        if let Err(error) = isolated(|| poller.tick()) {
+            tracing::debug!("cannot poll for new objects: {error}");
+        }
+        drop(poller);
+        std::thread::sleep(TICK);
+    }
+}
+
+impl Poller {
+    fn lock(&self) -> MutexGuard<'_, Polls> {
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_leader(&self) -> bool {
+        self.roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local)
+    }
+
+    fn tick(self: &Arc<Self>) -> Result<(), Error> {
+        let triggers = if self.is_leader() {
+            self.driver.read(|state| state.deployments().object_triggers())?
+        } else {
+            Vec::new()
+        };
+        let mut polls = self.lock();
+        polls.queue_due(triggers, Instant::now());
+        polls.buckets.retain(|_, queue| queue.threads > 0 || !queue.waiting.is_empty());
+        for (bucket, queue) in &mut polls.buckets {
+            for _ in 0..queue.waiting.len().min(THREADS_PER_BUCKET_MAX - queue.threads) {
+                let (poller, bucket) = (self.clone(), bucket.clone());
+                spawn_thread("object-listing", move || poller.drain(&bucket))?;
+                queue.threads += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the next poll of a bucket. If there is none, the calling thread must end.
+    fn next_poll(&self, bucket: &str) -> Option<(Arc<str>, String)> {
+        let mut polls = self.lock();
+        let queue = polls.buckets.get_mut(bucket)?;
+        let next = queue.waiting.pop_front();
+        queue.threads -= usize::from(next.is_none());
+        next
+    }
+
+    fn drain(&self, bucket: &str) {
+        while let Some((name, url)) = self.next_poll(bucket) {
+            let error = isolated(|| self.poll(&name)).err().map(|error| {
+                [vec![error.message], error.details, error.help].concat().join("; ")
+            });
+            let mut polls = self.lock();
+            let status = polls.pipelines.get_mut(&name).filter(|status| status.url == url);
+            let Some(status) = status else { continue };
+            if let (Some(error), None) = (&error, &status.error) {
+                tracing::warn!(pipeline = &*name, "cannot poll for new objects: {error}");
+            }
+            (status.is_pending, status.error) = (false, error);
+        }
+    }
+
+    fn poll(&self, name: &Arc<str>) -> Result<(), Error> {
+        if !self.is_leader() {
+            return Ok(());
+        }
+        let key = name.clone();
+        let pipeline = self.driver.read(move |state| state.deployments().get(&key).cloned())?;
+        let Some(pipeline) = pipeline.filter(|it| it.paused_by.is_none()) else { return Ok(()) };
+        let Some((pattern, watch)) =
+            ObjectPattern::of(&pipeline.settings)?.zip(pipeline.objects.as_ref())
+        else {
+            return Ok(());
+        };
+        let (prefix, now) = (WatchedPrefix::parse(pattern.directory())?, clock::wall());
+        let objects = prefix.list(&self.allowed, |object| {
+            let is_settled = prefix.settle_time().is_none_or(|it| now.since(object.modified) >= it);
+            let id = id_of(&object);
+            (is_settled && watch.is_new(id)).then(|| pattern.select(&object.path, id))?
+        })?;
+        for change in pattern.changes(objects, pipeline.due.len(), now) {
+            // The next poll, by whichever leader, finds the remaining objects again.
+            if self.driver.propose(change.into_command(name.clone()))? != Reply::Done {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Polls {
+    /// Queues the pipelines whose interval has passed, and forgets those without a trigger.
+    fn queue_due(&mut self, triggers: Vec<(Arc<str>, ObjectTrigger)>, now: Instant) {
+        let mut earlier = std::mem::take(&mut self.pipelines);
+        for (name, ObjectTrigger { url, poll_interval }) in triggers {
+            let known = earlier.remove(&name).filter(|status| status.url == url);
+            let mut status =
+                known.unwrap_or(PollStatus { url, last_poll: None, is_pending: false, error: None });
+            let is_due = status.last_poll.is_none_or(|at| now - at >= poll_interval.as_std());
+            if is_due && !status.is_pending {
+                (status.last_poll, status.is_pending) = (Some(now), true);
+                let queue = self.buckets.entry(bucket_of(&status.url)).or_default();
+                queue.waiting.push_back((name.clone(), status.url.clone()));
+            }
+            self.pipelines.insert(name, status);
+        }
+    }
+}
+
+fn id_of(object: &ListedObject) -> ObjectId {
+    ObjectId::new(&object.path, &object.version, object.modified)
+}
+
+/// The scheme with the bucket, or with the first directory of a path.
+fn bucket_of(url: &str) -> String {
+    url.split('/').filter(|part| !part.is_empty()).take(2).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::time::Span;
+
+    use super::*;
+
+    #[test]
+    fn a_pipeline_is_queued_at_its_interval_and_never_twice() {
+        let (mut polls, start) = (Polls::default(), Instant::now());
+        let queued_at = |polls: &mut Polls, seconds| {
+            let trigger = |name: &str| {
+                let (url, poll_interval) = (format!("s3://{name}/in/"), Span::from_secs(60));
+                (Arc::from(name), ObjectTrigger { url, poll_interval })
+            };
+            let now = start + Duration::from_secs(seconds);
+            polls.queue_due(vec![trigger("fast"), trigger("slow")], now);
+            polls.pipelines.get_mut("fast").unwrap().is_pending = false;
+            ["s3:fast", "s3:slow"].map(|bucket| polls.buckets[bucket].waiting.len())
+        };
+        assert_eq!(queued_at(&mut polls, 0), [1, 1]);
+        assert_eq!(queued_at(&mut polls, 59), [1, 1]);
+        assert_eq!(queued_at(&mut polls, 60), [2, 1]);
+        polls.queue_due(Vec::new(), start);
+        assert!(polls.pipelines.is_empty());
+    }
+}
