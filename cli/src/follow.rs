@@ -11,7 +11,7 @@ use dagmar_api::{
 };
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::RunStatus;
+use dagmar_common::record::{RunState, RunStatus};
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_daemon::clock;
@@ -211,7 +211,8 @@ fn show(
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
     let is_queued = || service.summary(run).is_ok_and(|it| it.state() == RunState::Queued);
     if has_lines && foreground.is_none() && is_queued() {
-        session.hint(&format!("{run} is queued behind other runs of its pipeline: dagmar why {run}"));
+        session
+            .hint(&format!("{run} is queued behind other runs of its pipeline: dagmar why {run}"));
     }
     // The display shows the progress bars of steps above its own lines.
     let mode = if is_drawn { RedrawMode::Never } else { RedrawMode::of(session.out) };

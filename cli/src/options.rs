@@ -76,7 +76,9 @@ impl RunFilter {
     /// running ones.
     pub fn query(&self) -> ListRunsQuery {
         let status = |state: &StateChoice| match state {
-            StateChoice::Queued | StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,
+            StateChoice::Queued | StateChoice::Running | StateChoice::Interrupted => {
+                RunStatus::Running
+            }
             StateChoice::Done => RunStatus::Succeeded,
             StateChoice::Failed => RunStatus::Failed,
             StateChoice::Cancelled => RunStatus::Cancelled,

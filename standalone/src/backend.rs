@@ -191,9 +191,9 @@ impl StandaloneBackend {
             submitted_at: WallTime(started.map_or(0, |at| at.as_microsecond())),
             ended_at: None,
             first_submitted_at: None,
-partition: String::new(),
-version: 0,
-trigger: Default::default(),
+            partition: String::new(),
+            version: 0,
+            trigger: Default::default(),
             counts: NodeCounts::default(),
         }
     }

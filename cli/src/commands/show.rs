@@ -135,7 +135,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         parameters: &run_log.record.initial_parameters,
         code: step_code.map_or(&context.code_identities[..], std::slice::from_ref),
         submitter: run_log.record.context.submitter.as_ref(),
-trigger: &context.describe_trigger(),
+        trigger: &context.describe_trigger(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
     let result = runs::result(&run_log.record, &run_log.graph).filter(|_| target.path.is_none());

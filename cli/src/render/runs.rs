@@ -42,17 +42,21 @@ const RESULT_BYTES_MAX: usize = 400;
 const PIPELINE_WIDTH_MAX: usize = 24;
 
 fn mark_of(run: &RunSummary) -> StatusMark {
-match run.state() {
-RunState::Interrupted => INTERRUPTED,
-RunState::Queued => QUEUED,
-_ => mark_of_run(run.status),
-}
+    match run.state() {
+        RunState::Interrupted => INTERRUPTED,
+        RunState::Queued => QUEUED,
+        _ => mark_of_run(run.status),
+    }
 }
 
 /// Renders the list of runs in the given order.
 pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String> {
-    let headers = ["RUN", "STATE", "STEPS", "AGE", "DURATION", "PIPELINE", "PARTITION", "TRIGGER", "REASON"];
-    let mut table = Table::new(&headers, &["TRIGGER", "DURATION", "PARTITION", "STEPS", "AGE", "REASON", "PIPELINE"]);
+    let headers =
+        ["RUN", "STATE", "STEPS", "AGE", "DURATION", "PIPELINE", "PARTITION", "TRIGGER", "REASON"];
+    let mut table = Table::new(
+        &headers,
+        &["TRIGGER", "DURATION", "PARTITION", "STEPS", "AGE", "REASON", "PIPELINE"],
+    );
     for summary in runs {
         let counts = &summary.counts;
         let duration = match (summary.ended_at, summary.state()) {
@@ -80,8 +84,8 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
             ),
             Cell::plain(&duration),
             Cell::plain(&truncate_middle(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
-Cell::plain(&truncate(&escaped(&summary.partition), VALUE_WIDTH_MAX)),
-Cell::plain(if summary.version > 0 { summary.trigger.as_str() } else { "" }),
+            Cell::plain(&truncate(&escaped(&summary.partition), VALUE_WIDTH_MAX)),
+            Cell::plain(if summary.version > 0 { summary.trigger.as_str() } else { "" }),
             Cell::plain(&escaped(&cause)),
         ]);
     }
@@ -320,14 +324,22 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {
             // No other table has the changed files, or the URL of an object.
-            let width = if matches!(name, "code" | "trigger") { usize::MAX } else { screen.width.saturating_sub(14) };
+            let width = if matches!(name, "code" | "trigger") {
+                usize::MAX
+            } else {
+                screen.width.saturating_sub(14)
+            };
             let value = truncate(&value, width);
             lines.push(format!("  {}  {value}", padded(name, 10)));
         }
     };
     field("reason", escaped(&summary.reason));
-    let version = if summary.version > 0 { format!("  version {}", summary.version) } else { String::new() };
-    field("pipeline", format!("{}{version}  graph {:.12}", escaped(&summary.pipeline), summary.graph));
+    let version =
+        if summary.version > 0 { format!("  version {}", summary.version) } else { String::new() };
+    field(
+        "pipeline",
+        format!("{}{version}  graph {:.12}", escaped(&summary.pipeline), summary.graph),
+    );
     field("partition", escaped(&summary.partition));
     field("trigger", escaped(&origin.trigger.join("; ")));
     field("parameters", origin.parameters());

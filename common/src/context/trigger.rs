@@ -22,7 +22,8 @@ impl TriggerKind {
 impl RunContext {
     /// The events that started the run, such as `schedule at 2026-12-02T01:00:00Z`.
     pub fn describe_trigger(&self) -> Vec<String> {
-        let time = self.scheduled_time.map(|time| format!("schedule at {}", time.rfc3339_seconds()));
+        let time =
+            self.scheduled_time.map(|time| format!("schedule at {}", time.rfc3339_seconds()));
         let mut events = Vec::from_iter(time);
         let Some(deployment) = &self.deployment else { return events };
         let runs = deployment.upstream_runs.join(", ");
@@ -36,7 +37,8 @@ impl RunContext {
         }
         events.extend(deployment.object.iter().map(|url| format!("new object {url}")));
         events.extend(deployment.backfill.map(|id| format!("backfill {id}")));
-        events.extend(deployment.idempotency_key.iter().map(|key| format!("idempotency key {key}")));
+        events
+            .extend(deployment.idempotency_key.iter().map(|key| format!("idempotency key {key}")));
         events
     }
 
@@ -59,7 +61,8 @@ impl RunContext {
             json!({ "key": it.key, "start": start, "end": end })
         });
         let time = self.scheduled_time.map(|time| time.rfc3339_seconds().into());
-        let fields = [("deployment", deployment), ("partition", partition), ("scheduled_time", time)];
+        let fields =
+            [("deployment", deployment), ("partition", partition), ("scheduled_time", time)];
         fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
     }
 }

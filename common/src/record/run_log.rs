@@ -44,7 +44,8 @@ impl RunSummary {
     }
 
     pub fn of(record: &RunRecord, pipeline: &str) -> Self {
- let (deployment, partition) = (record.context.deployment.as_ref(), record.context.partition.as_ref());
+        let (deployment, partition) =
+            (record.context.deployment.as_ref(), record.context.partition.as_ref());
         RunSummary {
             run_id: record.run_id.clone(),
             tag: record.tag.clone(),
@@ -62,9 +63,9 @@ impl RunSummary {
             },
             ended_at: record.ended_at,
             counts: record.counts,
-partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
-version: deployment.map_or(0, |it| it.version),
-trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
+            partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
+            version: deployment.map_or(0, |it| it.version),
+            trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
         }
     }
 }

@@ -84,7 +84,8 @@ impl SubmissionBuilder<'_> {
             Ok(RetrySource::Original)
         };
         if let Some(RunDeployment { pipeline, version, .. }) = &context.deployment {
-            let reason = format!("{run} belongs to version {version} of the deployed pipeline {pipeline}");
+            let reason =
+                format!("{run} belongs to version {version} of the deployed pipeline {pipeline}");
             let help = format!("dagmar retry {run} --latest    uses the current deployment");
             let source = use_recorded(reason, help.clone())?;
             self.notices.info(help);

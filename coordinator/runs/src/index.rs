@@ -309,8 +309,8 @@ impl LineV1<'_> {
             submitted: summary.submitted_at.0,
             ended: summary.ended_at.map(|at| at.0),
             first: summary.first_submitted_at.map(|at| at.0),
-partition: summary.partition.clone(),
-deployed: (summary.version > 0).then_some((summary.version, summary.trigger.into())),
+            partition: summary.partition.clone(),
+            deployed: (summary.version > 0).then_some((summary.version, summary.trigger.into())),
             counts: [
                 counts.waiting,
                 counts.active,
@@ -325,7 +325,7 @@ deployed: (summary.version > 0).then_some((summary.version, summary.trigger.into
     /// None if `graph` is not a digest.
     fn summary(self) -> Option<RunSummary> {
         let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
-let (version, trigger) = self.deployed.unwrap_or_default();
+        let (version, trigger) = self.deployed.unwrap_or_default();
         Some(RunSummary {
             run_id: RunId::new(&self.run),
             tag: self.tag,
@@ -343,9 +343,9 @@ let (version, trigger) = self.deployed.unwrap_or_default();
             submitted_at: WallTime(self.submitted),
             ended_at: self.ended.map(WallTime),
             first_submitted_at: self.first.map(WallTime),
-partition: self.partition,
-version,
-trigger: trigger.try_into().unwrap_or_default(),
+            partition: self.partition,
+            version,
+            trigger: trigger.try_into().unwrap_or_default(),
             counts: NodeCounts { waiting, active, succeeded, failed, skipped, cancelled },
         })
     }

@@ -132,9 +132,9 @@ impl Poller {
 
     fn drain(&self, bucket: &str) {
         while let Some((name, url)) = self.next_poll(bucket) {
-            let error = isolated(|| self.poll(&name)).err().map(|error| {
-                [vec![error.message], error.details, error.help].concat().join("; ")
-            });
+            let error = isolated(|| self.poll(&name))
+                .err()
+                .map(|error| [vec![error.message], error.details, error.help].concat().join("; "));
             let mut polls = self.lock();
             let status = polls.pipelines.get_mut(&name).filter(|status| status.url == url);
             let Some(status) = status else { continue };
@@ -179,8 +179,12 @@ impl Polls {
         let mut earlier = std::mem::take(&mut self.pipelines);
         for (name, ObjectTrigger { url, poll_interval }) in triggers {
             let known = earlier.remove(&name).filter(|status| status.url == url);
-            let mut status =
-                known.unwrap_or(PollStatus { url, last_poll: None, is_pending: false, error: None });
+            let mut status = known.unwrap_or(PollStatus {
+                url,
+                last_poll: None,
+                is_pending: false,
+                error: None,
+            });
             let is_due = status.last_poll.is_none_or(|at| now - at >= poll_interval.as_std());
             if is_due && !status.is_pending {
                 (status.last_poll, status.is_pending) = (Some(now), true);

@@ -128,7 +128,11 @@ pub enum CoordinatorAction {
 
 impl CoordinatorArguments {
     pub(super) fn allowed_prefixes(&self) -> AllowedPrefixes {
-        if self.allow_any_input { AllowedPrefixes::Any } else { AllowedPrefixes::Below(self.allow_input.clone()) }
+        if self.allow_any_input {
+            AllowedPrefixes::Any
+        } else {
+            AllowedPrefixes::Below(self.allow_input.clone())
+        }
     }
 }
 

@@ -180,7 +180,8 @@ fn run_daemon(
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
     let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
-    let _object_poller = ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
+    let _object_poller =
+        ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
     let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());

@@ -85,9 +85,9 @@ impl From<&RunSummary> for v1::RunSummary {
             end_time: summary.ended_at.map(timestamp),
             counts: Some(summary.counts.into()),
             first_submit_time: summary.first_submitted_at.map(timestamp),
-partition: summary.partition.clone(),
-version: summary.version,
-trigger: summary.trigger.into(),
+            partition: summary.partition.clone(),
+            version: summary.version,
+            trigger: summary.trigger.into(),
         }
     }
 }
@@ -109,9 +109,9 @@ impl TryFrom<v1::RunSummary> for RunSummary {
             ended_at: message.end_time.as_ref().map(wall_time),
             counts: required(message.counts, "counts")?.into(),
             first_submitted_at: message.first_submit_time.as_ref().map(wall_time),
-partition: message.partition,
-version: message.version,
-trigger: message.trigger.try_into().unwrap_or_default(),
+            partition: message.partition,
+            version: message.version,
+            trigger: message.trigger.try_into().unwrap_or_default(),
         })
     }
 }

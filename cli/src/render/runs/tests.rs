@@ -107,7 +107,7 @@ fn the_header_shows_the_inputs_of_a_run() {
     let submitter = Submitter { name: "anna".to_owned(), role: "operator".to_owned() };
     let origin = Origin {
         submitter: Some(&submitter),
-trigger: &[],
+        trigger: &[],
         parameters: &parameters,
         code: &[dagmar_fixtures::code_identity(), dagmar_fixtures::code_identity()],
     };

@@ -131,7 +131,11 @@ fn write_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result
 }
 
 /// Writes a recorded value with the indentation of the document.
-pub(super) fn write_field<W: Write>(json: &mut JsonWriter<W>, key: &str, value: &Json) -> io::Result<()> {
+pub(super) fn write_field<W: Write>(
+    json: &mut JsonWriter<W>,
+    key: &str,
+    value: &Json,
+) -> io::Result<()> {
     json.key(key)?;
     write_value(json, value)
 }

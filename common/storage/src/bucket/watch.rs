@@ -46,7 +46,8 @@ pub struct ListedObject {
 impl WatchedPrefix {
     pub fn parse(text: &str) -> Result<Self, Error> {
         if text.len() > PATH_BYTES_MAX {
-            return Err(Error::new(Code::Usage, "the prefix is too long").with_help(format!("use at most {PATH_BYTES_MAX} bytes")));
+            return Err(Error::new(Code::Usage, "the prefix is too long")
+                .with_help(format!("use at most {PATH_BYTES_MAX} bytes")));
         }
         if is_url(text) {
             return ObjectUrl::parse(text).map(WatchedPrefix::Bucket);

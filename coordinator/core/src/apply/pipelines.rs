@@ -49,7 +49,9 @@ impl State {
             }
             PipelineChange::Tick(tick) => return Ok(self.on_tick(name, tick)),
             PipelineChange::Objects(batch) => {
-                let is_applied = self.deployments.change(name, |pipeline, last_ticket| pipeline.on_objects(batch, last_ticket));
+                let is_applied = self
+                    .deployments
+                    .change(name, |pipeline, last_ticket| pipeline.on_objects(batch, last_ticket));
                 return Ok(if is_applied == Some(true) { Reply::Done } else { Reply::Dropped });
             }
             PipelineChange::Remove => self.deployments.remove(name).map(|pipeline| {

@@ -259,7 +259,11 @@ mod tests {
         pipeline
     }
 
-    fn poll(pipeline: &DeployedPipeline, listing: Listing<'_>, now: WallTime) -> Vec<PipelineChange> {
+    fn poll(
+        pipeline: &DeployedPipeline,
+        listing: Listing<'_>,
+        now: WallTime,
+    ) -> Vec<PipelineChange> {
         let pattern = ObjectPattern::of(&pipeline.settings).unwrap().unwrap();
         let objects = (listing.iter())
             .filter_map(|(path, modified)| pattern.select(path, ObjectId::new(path, "", *modified)))
@@ -346,7 +350,12 @@ mod tests {
             ("s3://b/in/d=${day}/_OK", Period::Day, "d=2026-11-03/_OK", Some("2026-11-03")),
             ("s3://b/in/d=${day}/_OK", Period::Day, "d=2026-11-03/part", None),
             ("s3://b/in/${day}.csv", Period::Month, "2026-11.csv", Some("2026-11-01")),
-            ("s3://b/in/${day}/", Period::Hour, "2026-11-03T14/a", Some("2026-11-03T14:00:00+00:00")),
+            (
+                "s3://b/in/${day}/",
+                Period::Hour,
+                "2026-11-03T14/a",
+                Some("2026-11-03T14:00:00+00:00"),
+            ),
             ("s3://b/in/", Period::Day, "a", Some("2026-11-30")),
         ] {
             let settings = settings(url, Some(period));

@@ -46,8 +46,8 @@ impl DeploymentIndex {
             self.with_work.insert(name.clone());
         }
         if pipeline.objects.is_some() && pipeline.paused_by.is_none() {
- self.watching.insert(name.clone());
- }
+            self.watching.insert(name.clone());
+        }
         let upstream = pipeline.settings.triggers.success.iter();
         self.edges.extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
     }
@@ -57,7 +57,7 @@ impl DeploymentIndex {
             self.by_next_time.remove(&(time, name.clone()));
         }
         self.with_work.remove(name);
-self.watching.remove(name);
+        self.watching.remove(name);
         for upstream in &pipeline.settings.triggers.success {
             self.edges.remove(&(upstream.as_str().into(), name.clone()));
         }
