@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::context::RunContext;
 use crate::error::{Code, Error};
-use crate::graph::{Graph, SCHEDULED_TIME_PARAMETER};
+use crate::graph::{Graph, OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
 use crate::partition::{Calendar, PartitionNo};
 use crate::time::WallTime;
 use crate::value::Value;
@@ -21,6 +21,7 @@ pub fn bind(
     now: WallTime,
 ) -> Result<(), Error> {
     let mut values: BTreeMap<Arc<str>, Value> = parameters.iter().cloned().collect();
+    check_object(graph, values.get(OBJECT_PARAMETER))?;
     let time = context.scheduled_time.unwrap_or(now);
     let mut bound = Vec::new();
     context.partition = None;
@@ -66,4 +67,15 @@ fn select(
         .with_help(format!("-p {name}={first}    runs it anyway")));
     }
     Ok(number)
+}
+
+/// Refuses an empty `object` where steps can rely on one: `rm -r "dir/$object"` must not run then.
+fn check_object(graph: &Graph, value: Option<&Value>) -> Result<(), Error> {
+    let is_required = graph.settings.triggers.objects.is_some()
+        && graph.parameters.iter().any(|it| it.name == OBJECT_PARAMETER && it.default.is_none());
+    if is_required && value.is_some_and(|value| value.unquoted().is_empty()) {
+        return Err(Error::new(Code::Usage, format!("the parameter {OBJECT_PARAMETER} is empty"))
+            .with_help(format!("-p {OBJECT_PARAMETER}=URL    names the object to process")));
+    }
+    Ok(())
 }

@@ -58,6 +58,7 @@ fn each_new_object_starts_one_run_across_a_restart() {
     put(&inbox, "existing");
     cluster.project.write("p.yaml", &pipeline(&url));
     assert_success(deploy());
+    assert_fails_with(|| cluster.dagmar(&["run", "load", "-p", "object="]), "is empty", "URL");
     put(&inbox, "first");
     wait_for_runs(&cluster, 1);
     Cluster::kill(&mut cluster.coordinator);
