@@ -11,9 +11,9 @@ use dagmar_api::{
 };
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{RunState, RunStatus};
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
+use dagmar_common::record::{RunState, RunStatus};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_runs::step_trace;
