@@ -36,6 +36,7 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
+use crate::background::object_poller::ObjectPoller;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::RunSinks;
 use crate::grpc::access::AccessGrpc;
@@ -181,12 +182,15 @@ fn run_daemon(
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
     let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
+    let objects =
+        ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
     let (wake, woken) = crossbeam_channel::bounded(1);
     let pipelines = Arc::new(Pipelines {
         driver: driver.clone(),
         runs: runs.clone(),
         blobs: blobs.clone(),
         destinations: destinations.clone(),
+        objects,
         wake,
         launch_errors: Default::default(),
     });

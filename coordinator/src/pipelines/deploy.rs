@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, is_pipeline_name};
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, PipelineSettings, is_pipeline_name};
 use dagmar_common::ids::RequestId;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
@@ -140,7 +140,11 @@ impl Pipelines {
         request: RequestId,
     ) -> Result<Activation, Error> {
         let schedule = graph.settings.cluster_schedule()?;
+        let url = |it: &PipelineSettings| it.triggers.objects.as_ref().map(|it| it.url.clone());
+        // An unchanged prefix keeps its watch, so a rollback works while the bucket is unavailable.
+        let is_watched = pipeline.is_some_and(|it| url(&it.settings) == url(&graph.settings));
         let activation = Activation {
+            objects: if is_watched { None } else { self.objects.baseline(&graph.settings)? },
             request,
             replaces: pipeline.map(|pipeline| pipeline.current),
             version: NewVersion::Deployed(PipelineVersion::default()),

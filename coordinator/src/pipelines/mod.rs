@@ -24,6 +24,7 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 pub use launcher::Launcher;
 
+use crate::background::object_poller::ObjectPoller;
 use crate::grpc::blobs::ClusterBlobs;
 use crate::grpc::handlers::malformed_error;
 use crate::live_runs::check_reply;
@@ -34,6 +35,7 @@ pub struct Pipelines {
     pub runs: Arc<dyn RunService>,
     pub blobs: ClusterBlobs,
     pub destinations: Arc<Destinations>,
+    pub objects: ObjectPoller,
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
     /// Why this leader cannot start the due runs of a pipeline, by name.
