@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
+use dagmar_common::graph::{self, Graph, Parameter, SecretSource};
 use dagmar_common::record::display;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource, graph_file};
@@ -54,11 +54,21 @@ pub fn export(
     };
     let decoded = graph::decode(&compiled.graph);
     let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    for (name, value) in &compiled.parameters {
-        set_default(&mut decoded, name, value);
+    let is_scheduled = decoded.settings.triggers.schedule.is_some();
+    // Each run of the workflow has its own logical time, unless the user has chosen a partition.
+    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
+    let chosen = decoded.settings.partition.as_ref().filter(|_| is_chosen).map(|it| it.name.clone());
+    if let Some(name) = chosen.as_ref().filter(|_| is_scheduled) {
+        let message = format!("{name} cannot be set: each scheduled run has its own partition");
+        return Err(Error::new(Code::Usage, message).into());
     }
-    let missing = decoded.parameters.iter().find(|parameter| parameter.default.is_none());
-    if let Some(missing) = missing.filter(|_| compiled.schedule.is_some()) {
+    for (name, value) in &compiled.parameters {
+        if !decoded.settings.binds(name) || chosen.as_deref() == Some(&**name) {
+            set_default(&mut decoded, name, value);
+        }
+    }
+    let missing = decoded.parameters.iter().find(|it| it.default.is_none() && !it.is_bound);
+    if let Some(missing) = missing.filter(|_| is_scheduled) {
         let message = format!(
             "parameter `{}` needs a default because the pipeline has a schedule",
             sanitize(&missing.name)
@@ -74,8 +84,7 @@ pub fn export(
     } else {
         decoded.name.clone()
     };
-    let schedule = compiled.schedule.as_ref();
-    let request = ExportRequest { graph: &decoded, schedule, name: &name, store, plan };
+    let request = ExportRequest { graph: &decoded, name: &name, store, plan };
     let workflow = exporter(engine).export(request);
     let workflow =
         workflow.map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
@@ -104,7 +113,7 @@ pub fn export(
         }
     }
 
-    let next = exporter(engine).submit_command(&shell_quote(&name), schedule.is_some());
+    let next = exporter(engine).submit_command(&shell_quote(&name), is_scheduled);
     session.hint(&format!("  next   {next}"));
     Ok(Exit::Success)
 }
@@ -139,9 +148,8 @@ fn set_default(graph: &mut Graph, name: &str, value: &Value) {
         Some(declared) => declared.default = default,
         None => graph.parameters.push(Parameter {
             name: name.to_owned(),
-            kind: ParameterKind::Any,
             default,
-            description: String::new(),
+            ..Parameter::default()
         }),
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
+use dagmar_api::{NoticeLevel, Notices, RunService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
@@ -35,7 +35,6 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 pub struct Session {
     /// The runs that the command operates on: a cluster's, or the project directory's.
     pub service: Arc<dyn RunService>,
-    pub schedules: Arc<dyn ScheduleService>,
     pub workers: Arc<dyn WorkerRegistry>,
     pub ui: Arc<dyn UiBackend>,
     pub project: Project,
@@ -117,7 +116,6 @@ impl Session {
         let directory = StandaloneBackend::new(project.clone(), stderr.notices());
         Ok(Session {
             service: directory.service(),
-            schedules: Arc::new(directory.clone()),
             workers: Arc::new(directory.clone()),
             ui: Arc::new(directory.clone()),
             project,
@@ -172,11 +170,10 @@ impl Session {
     fn with_services(
         &self,
         service: Arc<dyn RunService>,
-        others: Arc<impl ScheduleService + WorkerRegistry + UiBackend + 'static>,
+        others: Arc<impl WorkerRegistry + UiBackend + 'static>,
     ) -> Self {
         Session {
             service,
-            schedules: others.clone(),
             workers: others.clone(),
             ui: others,
             ..self.clone()

@@ -36,6 +36,7 @@ pub fn bind(
     let is_declared = graph.parameters.iter().any(|parameter| parameter.name == name);
     let is_open = context.scheduled_time.is_some() || !values.contains_key(name);
     if is_declared && is_open && graph.settings.binds(name) {
+        let time = context.scheduled_time.map_or_else(|| last_due(graph, context, now), Ok)?;
         bound.push((name.to_owned(), time.rfc3339_seconds()));
     }
     for (name, text) in bound {
@@ -46,6 +47,15 @@ pub fn bind(
     }
     *parameters = values.into_iter().collect();
     Ok(())
+}
+
+/// What stands in for the scheduled time of a manual run. Unlike `now`, it is the same when a
+/// request is repeated, which is only recognized if its parameters are equal.
+fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTime, Error> {
+    let settings = &graph.settings;
+    let is_deployed = context.deployment.is_some();
+    let schedule = if is_deployed { settings.cluster_schedule()? } else { settings.schedule()? };
+    Ok(schedule.and_then(|schedule| schedule.latest_time(now)).unwrap_or(now))
 }
 
 fn select(
@@ -66,4 +76,52 @@ fn select(
         .with_help(format!("-p {name}={first}    runs it anyway")));
     }
     Ok(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::graph::{Parameter, Partitioning, ScheduleTrigger};
+    use crate::partition::Period;
+
+    /// The values of `day`, `day_end`, `day_start` and `scheduled_time`.
+    fn bound(day: Option<&str>, scheduled: Option<&str>, now: &str) -> Result<Vec<String>, Error> {
+        let at = |text: &str| WallTime::from(text.parse::<jiff::Timestamp>().unwrap());
+        let mut graph = Graph::default();
+        let name = SCHEDULED_TIME_PARAMETER.to_owned();
+        graph.parameters.push(Parameter { name, ..Parameter::default() });
+        graph.settings.triggers.schedule =
+            Some(ScheduleTrigger { cron: "0 2 * * *".into(), time_zone: None, catch_up: None });
+        graph.settings.partition = Some(Partitioning {
+            name: "day".into(),
+            period: Period::Day,
+            first: PartitionNo(20_000),
+            time_zone: "Europe/Oslo".into(),
+        });
+        let mut parameters = Vec::from_iter(day.map(|day| ("day".into(), Value::text(day))));
+        let mut context = RunContext { scheduled_time: scheduled.map(at), ..Default::default() };
+        bind(&graph, &mut parameters, &mut context, at(now))?;
+        let first = (parameters.clone(), context.clone());
+        bind(&graph, &mut parameters, &mut context, at("2040-01-01T00:00:00Z"))?;
+        assert_eq!((parameters, context), first, "binding again must change nothing");
+        Ok(first.0.iter().map(|(_, value)| value.unquoted()).collect())
+    }
+
+    #[test]
+    fn a_late_run_is_for_the_day_before_its_scheduled_time() {
+        let time = "2026-10-26T01:00:00Z";
+        let (start, end) = ("2026-10-25T00:00:00+02:00", "2026-10-26T00:00:00+01:00");
+        let values = bound(None, Some(time), "2026-12-01T00:00:00Z").unwrap();
+        assert_eq!(values, ["2026-10-25", end, start, time]);
+    }
+
+    #[test]
+    fn a_manual_run_is_for_the_given_day_or_the_last_complete_one() {
+        let now = "2026-12-01T23:30:00Z";
+        let values = bound(None, None, now).unwrap();
+        assert_eq!([&values[0], &values[3]], ["2026-12-01", "2026-12-01T01:00:00Z"]);
+        assert_eq!(bound(Some("2026-11-05"), None, now).unwrap()[0], "2026-11-05");
+        let early = bound(None, None, "2020-01-01T00:00:00Z").unwrap_err();
+        assert!(early.message.starts_with("no partition has ended yet"), "{early}");
+    }
 }

@@ -220,3 +220,54 @@ impl<'a> Calendar<'a> {
 fn rfc3339(time: &Zoned) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn partitioning(period: Period, zone: &str) -> Partitioning {
+        Partitioning { name: "p".into(), period, first: PartitionNo(0), time_zone: zone.into() }
+    }
+
+    fn keys(period: Period, zone: &str, range: &str) -> Vec<String> {
+        let partitioning = partitioning(period, zone);
+        let calendar = Calendar::new(&partitioning).unwrap();
+        let range = calendar.parse_range(range).unwrap();
+        let key = |number| {
+            let (key, partition) = (calendar.key(number), calendar.partition(number).unwrap());
+            assert_eq!(calendar.parse(&key).unwrap(), number);
+            assert_eq!(calendar.containing(partition.start_time.unwrap()), number);
+            assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);
+            key
+        };
+        (range.start().0..=range.end().0).map(PartitionNo).map(key).collect()
+    }
+
+    #[test]
+    fn daylight_saving_neither_skips_nor_doubles_a_partition() {
+        let oslo = |period, range| keys(period, "Europe/Oslo", range);
+        let (spring, autumn) = (oslo(Period::Hour, "2026-03-29"), oslo(Period::Hour, "2026-10-25"));
+        assert_eq!((spring.len(), autumn.len()), (23, 25));
+        assert_eq!(spring[1..3], ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]);
+        assert_eq!(autumn[2..4], ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]);
+        assert_eq!(oslo(Period::Day, "2026-01..2026-12").len(), 365);
+    }
+
+    #[test]
+    fn partitions_follow_the_local_calendar() {
+        let hours = keys(Period::Hour, "Asia/Kolkata", "2026-12-01");
+        assert_eq!((hours.len(), &*hours[0]), (24, "2026-12-01T00:00:00+05:30"));
+        let range = "2026-12-31..2027-01-04";
+        assert_eq!(keys(Period::Week, "UTC", range), ["2026-12-28", "2027-01-04"]);
+        assert_eq!(keys(Period::Month, "America/Lima", range), ["2026-12-01", "2027-01-01"]);
+    }
+
+    #[test]
+    fn only_the_start_of_an_existing_partition_names_it() {
+        let weeks = partitioning(Period::Week, "UTC");
+        let error = |text| Calendar::new(&weeks).unwrap().parse(text).unwrap_err();
+        assert_eq!(error("2026-12-02").help, ["-p p=2026-11-30"]);
+        assert!(error("1969-12-22").message.contains("before the first partition"));
+        assert!(error("tomorrow").message.starts_with("invalid p"));
+    }
+}

@@ -10,7 +10,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
 use crate::error::{Code, Error, sanitize};
-use crate::time::WallTime;
+use crate::time::{Span, WallTime};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
@@ -32,6 +32,15 @@ impl Schedule {
     /// The first time later than `after`.
     pub fn next_time(&self, after: WallTime) -> Option<WallTime> {
         self.times_after(after).next()
+    }
+
+    /// The latest time up to `now`.
+    pub fn latest_time(&self, now: WallTime) -> Option<WallTime> {
+        // A schedule that fires every minute has too many times to enumerate for years.
+        [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2].into_iter().find_map(|days| {
+            let start = now.minus(Span::from_secs(days * 24 * 3_600));
+            self.times_after(start).take_while(|time| *time <= now).last()
+        })
     }
 
     /// All times later than `after`, in order.
@@ -267,6 +276,50 @@ mod tests {
         check("0 0 1 * 5-7", "0 0 1 * 5-7", &["*-*-01 00:00:00", "Sun,Fri,Sat *-*-* 00:00:00"]);
         check("0 0 */10 * 1", "0 0 */10 * 1", &["Mon *-*-01,11,21,31 00:00:00"]);
         check("0 0 * */5 1/2", "0 0 * */5 1-6/2", &["Mon,Wed,Fri *-01,06,11-* 00:00:00"]);
+    }
+
+    fn at(text: &str) -> WallTime {
+        text.parse::<jiff::Timestamp>().unwrap().into()
+    }
+
+    fn in_oslo(cron: &str) -> Schedule {
+        Schedule::new(cron, Some("Europe/Oslo".to_owned())).unwrap()
+    }
+
+    #[test]
+    fn the_next_time_is_that_of_the_time_zone() {
+        for (cron, now, expected) in [
+            ("0 6 * * 1-5", "2026-12-18T04:59:00Z", "2026-12-18T05:00:00Z"),
+            ("0 6 * * 1-5", "2026-12-18T05:00:00Z", "2026-12-21T05:00:00Z"),
+            ("0 6 * * *", "2026-07-01T00:00:00Z", "2026-07-01T04:00:00Z"),
+            ("0 1 29 2 *", "2026-12-18T00:00:00Z", "2028-02-29T00:00:00Z"),
+            // 02:30 does not exist when daylight saving starts, and occurs twice when it ends.
+            ("30 2 * * *", "2027-03-28T00:00:00Z", "2027-03-28T01:30:00Z"),
+            ("30 2 * * *", "2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"),
+        ] {
+            assert_eq!(in_oslo(cron).next_time(at(now)), Some(at(expected)), "{cron} {now}");
+        }
+    }
+
+    #[test]
+    fn an_hourly_schedule_fires_in_both_repeated_hours() {
+        let schedule = in_oslo("0 * * * *");
+        let times = schedule.times_after(at("2026-10-24T23:00:00Z")).take(3);
+        let names: Vec<_> = times.map(|time| schedule.format_time(time)).collect();
+        assert_eq!(names, ["20261025-0200", "20261025-0200b", "20261025-0300"]);
+    }
+
+    #[test]
+    fn the_latest_time_is_found_at_any_distance() {
+        for (cron, expected) in [
+            ("* * * * *", "2026-12-24T06:30:00Z"),
+            ("0 6 * * *", "2026-12-24T05:00:00Z"),
+            ("0 1 1 1 *", "2026-01-01T00:00:00Z"),
+            ("0 1 29 2 *", "2024-02-29T00:00:00Z"),
+        ] {
+            let latest = in_oslo(cron).latest_time(at("2026-12-24T06:30:00Z"));
+            assert_eq!(latest, Some(at(expected)), "{cron}");
+        }
     }
 
     #[test]

@@ -68,7 +68,9 @@ fn exported_workflows_pass_argo_validation() {
         "the program built from tests/system/argo/validate",
     );
     let nightly = "
-schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}
+on: {schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}}
+partition: {day: {every: day, from: 2026-10-01}}
+max_runs: 1
 time_limit: 2h
 parameters: {prompt: 'Hello {{name}}, {{=2+2}}'}
 steps:

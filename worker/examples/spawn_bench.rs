@@ -212,6 +212,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
             run_id: RunId::new("bench"),
             origin: Default::default(),
             tag: "".into(),
+            scheduled_time: None,
             path: "step".into(),
             node: NodeNo(number as u32),
             attempt: 1,

@@ -18,6 +18,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
             run_id: RunId::new("calm-run"),
             origin: Default::default(),
             tag: "nightly".into(),
+            scheduled_time: None,
             path: "map.3.step".into(),
             node: NodeNo(0),
             attempt: 2,

@@ -44,6 +44,9 @@ pub struct ExecuteStepArguments {
     /// Start time for the pipeline's timeout, such as 2026-12-24T06:00:00Z
     #[arg(long, value_name = "TIME")]
     pub start_time: Option<jiff::Timestamp>,
+    /// Time for which the engine's schedule started the run
+    #[arg(long, value_name = "TIME")]
+    pub scheduled_time: Option<jiff::Timestamp>,
     /// Write a one-line termination message to this file
     #[arg(long, value_name = "FILE")]
     pub message: Option<PathBuf>,
@@ -90,13 +93,16 @@ fn open(
 ) -> Result<ExportedRun, Failure> {
     session.project.prepare()?;
     let store = ExportStore::open(&arguments.store, &session.project.catalog())?;
-    let plan = ExportPlan::fetch(&store, &arguments.plan)?;
+    let mut plan = ExportPlan::fetch(&store, &arguments.plan)?;
     let source = PipelineSource {
         file: plan.download_graph(&store)?,
         environment: source::environment(),
+        scheduled_time: arguments.scheduled_time.map(WallTime::from),
         ..PipelineSource::default()
     };
     let compiled = source.compile().map_err(Failure::Rejected)?;
+    plan.context.partition = compiled.context.partition;
+    plan.context.scheduled_time = compiled.context.scheduled_time;
     let invocation = Invocation {
         run: check_run_id(&arguments.run)?,
         plan_hash: &arguments.plan,

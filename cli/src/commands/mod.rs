@@ -145,7 +145,7 @@ pub enum Command {
     /// Delete finished runs, with their logs and artifacts
     Rm(rm::RemoveArguments),
 
-    /// Run pipelines on a schedule
+    /// Run pipelines on a schedule on this machine
     Schedule(schedule::ScheduleArguments),
 
     /// Start a development cluster on this machine
@@ -291,10 +291,9 @@ impl Command {
                 CommandScope::Either
             }
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
-            Schedule(_) => CommandScope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
-            | Supervisor | Send(_) => CommandScope::None,
+            | Supervisor | Send(_) | Schedule(_) => CommandScope::None,
         }
     }
 

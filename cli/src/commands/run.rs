@@ -38,6 +38,9 @@ pub struct RunArguments {
     /// Read parameters from a JSON object on the first line of stdin, with the precedence of -p
     #[arg(long, hide = true)]
     pub stdin_parameters: bool,
+    /// The time for which a schedule starts the run
+    #[arg(long, value_name = "TIME", hide = true)]
+    pub scheduled_time: Option<jiff::Timestamp>,
     /// Output format. `json` prints the run log when the run finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
@@ -115,6 +118,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
     };
     let mut source = PipelineSource { is_traced: arguments.trace, ..source };
+    source.scheduled_time = arguments.scheduled_time.map(Into::into).or(source.scheduled_time);
     builder.load(&mut source)?;
     // A step also takes its own arguments, and the outputs of other steps.
     source.rejects_undeclared &= step.is_none();

@@ -4,6 +4,7 @@ use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{Graph, Parameter, ParameterKind};
 use dagmar_common::parameter::is_hidden;
 use dagmar_common::record::display::describe_references;
+use dagmar_common::value::Value;
 use dagmar_submission::python::PythonSignature;
 
 use super::text::{escaped, padded, truncate, width};
@@ -22,16 +23,18 @@ pub fn lines(
     lines.push(format!("Usage: dagmar run {file} [OPTIONS]"));
     let parameters: Vec<&Parameter> =
         graph.parameters.iter().filter(|parameter| !is_hidden(&parameter.name)).collect();
-    let rows: Vec<_> = parameters.iter().map(|parameter| row(parameter, signature)).collect();
+    let rows: Vec<_> = parameters.iter().map(|parameter| row(parameter, graph, signature)).collect();
     add_section(&mut lines, "Parameters:", &rows);
     add_section(&mut lines, "Options:", options);
 
-    let mut shown: Vec<_> = parameters.iter().filter(|it| it.default.is_none()).collect();
+    let mut shown: Vec<_> = parameters.iter().filter(|it| it.default.is_none() && !it.is_bound).collect();
     if shown.is_empty() {
         shown.extend(parameters.first());
     }
     let arguments = shown.into_iter().map(|parameter| {
-        format!(" -p {}", shell_quote(&format!("{}={}", parameter.name, example(parameter.kind))))
+        let choice = parameter.choices.first().map(Value::unquoted);
+        let value = choice.as_deref().unwrap_or(example(parameter.kind));
+        format!(" -p {}", shell_quote(&format!("{}={value}", parameter.name)))
     });
     let example = format!("  dagmar run {file}{}", escaped(&arguments.collect::<String>()));
     lines.extend([String::new(), "Example:".to_owned(), example, String::new()]);
@@ -40,14 +43,20 @@ pub fn lines(
 }
 
 /// `epochs: int` and `Passes over the data [default: 10]`
-fn row(parameter: &Parameter, signature: &PythonSignature) -> (String, String) {
+fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (String, String) {
     let python = signature.get(&parameter.name).cloned().unwrap_or_default();
     let kind = python.annotation.unwrap_or_else(|| parameter.kind.as_str().to_owned());
     let declared = || Some(describe_references(parameter.default.as_ref()?).raw_json().to_owned());
-    let default = python.default.or_else(declared).map_or("[required]".to_owned(), |default| {
+    let partitioning = graph.settings.partition.as_ref().filter(|it| it.name == parameter.name);
+    let last = || Some(format!("the last complete {}", partitioning?.period.as_str()));
+    let absent = if parameter.is_bound { "[set automatically]" } else { "[required]" };
+    let default = last().or(python.default).or_else(declared).map_or(absent.to_owned(), |default| {
         format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
     });
-    let words: Vec<&str> = parameter.description.split_whitespace().chain([&*default]).collect();
+    let choices: Vec<String> = parameter.choices.iter().map(Value::unquoted).collect();
+    let choices = (!choices.is_empty()).then(|| format!("[choices: {}]", choices.join(", ")));
+    let notes = choices.as_deref().into_iter().chain([&*default]);
+    let words: Vec<&str> = parameter.description.split_whitespace().chain(notes).collect();
     (escaped(&format!("{}: {kind}", parameter.name)), escaped(&words.join(" ")))
 }
 
@@ -58,6 +67,8 @@ fn example(kind: ParameterKind) -> &'static str {
         ParameterKind::Number => "0.5",
         ParameterKind::List => "[A, B]",
         ParameterKind::Object => "{\"KEY\": VALUE}",
+        ParameterKind::Date => "2026-12-01",
+        ParameterKind::DateTime => "2026-12-01T06:00:00Z",
         ParameterKind::File => "FILE",
         ParameterKind::Dir => "DIR",
         ParameterKind::Any | ParameterKind::Text => "VALUE",

@@ -139,8 +139,6 @@ const WAITING: StatusMark = mark("◐", "wait", "waiting", None);
 const SKIPPED: StatusMark = mark("–", "skip", "skipped", None);
 /// The run's process is gone; `resume` continues it.
 pub const INTERRUPTED: StatusMark = mark("⏸", "intr", "interrupted", Some(AnsiColor::Yellow));
-/// A schedule was due, but no run started.
-pub const MISSED: StatusMark = mark("!", "MISS", "missed", Some(AnsiColor::Red));
 
 /// States of workers.
 pub const READY: StatusMark = mark("✓", "ok", "ready", Some(AnsiColor::Green));

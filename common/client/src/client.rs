@@ -5,7 +5,6 @@ mod blobs;
 mod cluster;
 mod follow;
 mod run_log;
-mod schedules;
 mod spool;
 mod upload;
 mod workers;

@@ -44,8 +44,8 @@ pub fn compile_section(
             "a generated section cannot declare the parameter `{name}`; pass a value under `with`"
         ));
     }
-    if graph.time_limit.take().is_some() || compiled.schedule.is_some() {
-        return Err("a generated section cannot have a time limit or a schedule".to_owned());
+    if graph.time_limit.take().is_some() {
+        return Err("a generated section cannot have a time limit".to_owned());
     }
     Ok(graph)
 }
@@ -102,6 +102,12 @@ mod tests {
             let error = result.unwrap_err();
             assert!(error.starts_with(origin), "{error}");
         }
+    }
+
+    #[test]
+    fn a_generated_section_has_no_settings() {
+        let error = compile(r#"{"max_runs": 1, "steps": {"a": {"command": "x"}}}"#).unwrap_err();
+        assert!(error.contains("a generated section cannot have `max_runs`"), "{error}");
     }
 
     #[test]

@@ -48,6 +48,7 @@ fn open(bytes: &[u8]) -> Result<Graph, String> {
     let (_, graph) = opened.map_err(|error| format!("the file {error}"))?;
     let graph = graph::decode(graph).map_err(|error| error.to_string())?;
     check_conditions(graph.conditions.iter().filter_map(|condition| condition.when.as_deref()))?;
+    graph.settings.validate().map_err(|error| error.message)?;
     Ok(graph)
 }
 
@@ -63,7 +64,6 @@ impl GraphFile {
             }),
             graph: Some(self.graph),
             diagnostics: Diagnostics::default(),
-            schedule: None,
             nested_files: Default::default(),
         }
     }

@@ -17,7 +17,6 @@ mod nested_pipelines;
 mod parameters;
 mod pipeline;
 pub mod reference;
-mod schedule_times;
 mod schema;
 mod source;
 mod spec;
@@ -38,7 +37,6 @@ pub use convert::{Conversion, ConversionNote, convert};
 use dagmar_common::graph::{CacheDefaults, Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
-use dagmar_common::schedule::Schedule;
 use diagnostic::Report;
 pub use diagnostic::{
     DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
@@ -51,9 +49,6 @@ pub use parameters::{
 };
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
 pub use reference::explain;
-pub use schedule_times::{
-    format_fire_time, latest_fire_time, next_fire_time, next_fire_time_zoned,
-};
 pub use schema::schema;
 use source::Source;
 pub use yaml::write as write_yaml;
@@ -67,7 +62,6 @@ pub struct Compilation {
     pub diagnostics: Diagnostics,
     /// None if the file has errors that hide its declarations.
     pub declarations: Option<ParameterDeclarations>,
-    pub schedule: Option<Schedule>,
     /// The other files that the pipeline consists of, with the digest of each.
     pub nested_files: BTreeMap<String, Digest>,
 }
@@ -108,20 +102,20 @@ fn compile_file_with(
 fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
     let compiled = compile_into(source, &mut report);
     let is_valid = !report.has_errors();
-    let (graph, declarations, schedule) = match compiled {
-        None => (None, None, None),
-        Some(CompiledFile { graph, locations, schedule }) => {
+    let (graph, declarations) = match compiled {
+        None => (None, None),
+        Some(CompiledFile { graph, locations }) => {
             let parameters = graph.parameters.clone();
             let declarations =
                 ParameterDeclarations { parameters, locations, is_exhaustive: is_valid };
             if is_valid {
                 report.configuration.clone().check_patches(&graph, &mut report);
             }
-            (is_valid.then_some(graph), Some(declarations), schedule)
+            (is_valid.then_some(graph), Some(declarations))
         }
     };
     let nested_files = std::mem::take(&mut report.nested_files);
-    Compilation { graph, diagnostics: report.finish(), declarations, schedule, nested_files }
+    Compilation { graph, diagnostics: report.finish(), declarations, nested_files }
 }
 
 /// Returns the diagnostics of a pipeline without its graph.
@@ -133,7 +127,6 @@ struct CompiledFile {
     graph: Graph,
     /// The location of each parameter.
     locations: Vec<SourceLocation>,
-    schedule: Option<Schedule>,
 }
 
 fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<CompiledFile> {
@@ -147,12 +140,11 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Compiled
         }
         return None;
     };
-    let mut spec = spec::read(tree.root(), report)?;
+    let spec = spec::read(tree.root(), report)?;
     let locations = spec.parameters.iter().map(|parameter| report.location_of(parameter.name.span));
     let locations = locations.collect();
-    let schedule = spec.schedule.take();
     let graph = compile::compile(spec, report);
-    Some(CompiledFile { graph, locations, schedule })
+    Some(CompiledFile { graph, locations })
 }
 
 #[cfg(test)]

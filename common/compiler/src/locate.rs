@@ -10,6 +10,8 @@ pub enum PipelineElement {
     /// A step by its dot path, in which `*` stands for every item.
     Step(String),
     Parameter(String),
+    /// A key about the whole pipeline, such as `deadline` or `on.success`.
+    Setting(&'static str),
 }
 
 impl PipelineElement {
@@ -18,6 +20,7 @@ impl PipelineElement {
         match self {
             PipelineElement::Step(path) => path.rsplit('.').next().unwrap_or_default(),
             PipelineElement::Parameter(name) => name,
+            PipelineElement::Setting(key) => key,
         }
     }
 
@@ -31,6 +34,11 @@ impl PipelineElement {
             PipelineElement::Step(path) => find(tree.root(), tree.root(), path),
             PipelineElement::Parameter(name) => {
                 entry_in(tree.root(), "parameters", name).map(|found| found.0)
+            }
+            PipelineElement::Setting(key) => {
+                let top = entry(tree.root(), "dag").map_or(tree.root(), |(_, dag)| dag);
+                let nested = key.split_once('.').and_then(|(group, key)| entry_in(top, group, key));
+                nested.or_else(|| entry(top, key)).map(|found| found.0)
             }
         };
         span.map(|span| report.location_of(span))

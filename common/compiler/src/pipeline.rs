@@ -6,19 +6,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dagmar_common::context::{PythonPipeline, RunContext};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     self, CacheDefaults, CompositeMode, Function, Graph, LocalCapacity, PYTHON_PATH_VARIABLE,
-    TaskCommand,
+    SCHEDULED_TIME_PARAMETER, TaskCommand,
 };
 use dagmar_common::ids::Digest;
-use dagmar_common::parameter;
-use dagmar_common::schedule::Schedule;
+use dagmar_common::time::WallTime;
+use dagmar_common::{logical_time, parameter};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
 use crate::parameters::given_values;
 use crate::{
-    Configuration, Diagnostics, GivenValue, ParameterSources, compile_file_with, graph_file,
+    Configuration, DiagnosticCode, Diagnostics, GivenValue, ParameterSources, compile_file_with, graph_file,
     initial_values, read_configuration, read_file,
 };
 
@@ -52,6 +53,8 @@ pub struct PipelineSource {
     /// Whether the result is stored for later runs, which supply missing values and their own
     /// logical time.
     pub is_template: bool,
+    /// See [`RunContext::scheduled_time`].
+    pub scheduled_time: Option<WallTime>,
     /// `run --trace`: whether `trace` is on unless the pipeline or a step turns it off.
     pub is_traced: bool,
 }
@@ -74,7 +77,8 @@ pub struct CompiledPipeline {
     /// Sorted by name.
     pub parameters: Vec<(Arc<str>, Value)>,
     pub warnings: Diagnostics,
-    pub schedule: Option<Schedule>,
+    /// If no partition was given, a line that tells the user which one the run is for.
+    pub partition_notice: Option<String>,
     pub configuration: Arc<Configuration>,
     /// The files that were compiled, and the services that the configuration selects.
     pub context: RunContext,
@@ -130,9 +134,9 @@ impl PipelineSource {
         let values = if self.is_graph_only { Some(Vec::new()) } else { values };
         let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
-        let (Some(graph), Some(parameters)) = (graph, values) else { return Err(diagnostics) };
+        let (Some(graph), Some(mut parameters)) = (graph, values) else { return Err(diagnostics) };
 
-        let context = RunContext {
+        let mut context = RunContext {
             pipeline_name: graph.name.clone(),
             pipeline_file: name,
             pipeline_digest: match &self.python {
@@ -148,18 +152,66 @@ impl PipelineSource {
             is_traced: self.is_traced,
             ..configuration.run_context()
         };
+        let partition_notice = match self.bind_logical_time(&graph, &mut parameters, &mut context) {
+            Ok(notice) => notice,
+            Err(Error { message, help, .. }) => {
+                let help = help.into_iter().next();
+                let found = Diagnostics::file_error(DiagnosticCode::Partition, message, help);
+                return Err(found.merge(diagnostics));
+            }
+        };
         Ok(CompiledPipeline {
             graph: graph::encode(&graph).into(),
             step_count: graph.step_count(),
             parameters,
             warnings: diagnostics,
-            schedule: compiled.schedule,
+            partition_notice,
             configuration,
             context,
             is_inline: self.text.is_some(),
             has_nested_artifacts: !graph.composites.is_empty()
                 && graph.tasks.iter().any(|task| !task.catalog.is_empty()),
         })
+    }
+
+    /// Fixes the partition and the scheduled time, and returns the notice about a default partition.
+    fn bind_logical_time(
+        &self,
+        graph: &Graph,
+        parameters: &mut Vec<(Arc<str>, Value)>,
+        context: &mut RunContext,
+    ) -> Result<Option<String>, Error> {
+        if self.is_graph_only {
+            return Ok(None);
+        }
+        let has_value = |name: &String| parameters.iter().any(|(other, _)| **other == **name);
+        let is_argument = |name: &str| {
+            self.arguments.iter().any(|it| it.split_once('=').is_some_and(|(it, _)| it == name))
+        };
+        let mut defaulted = None;
+        if let Some(partitioning) = &graph.settings.partition {
+            let (key, names) = (&partitioning.name, partitioning.parameter_names());
+            if let Some(name) = names.iter().find(|name| self.is_template && has_value(name)) {
+                let message = format!("{name} cannot be set here: each run has its own partition");
+                return Err(Error::new(Code::Usage, message)
+                    .with_help(format!("remove the value, and pass `-p {key}=…` to `dagmar run`")));
+            }
+            if let Some(name) = names[1..].iter().find(|name| is_argument(name)) {
+                let message = format!("{name} cannot be set, because it follows from {key}");
+                return Err(Error::new(Code::Usage, message).with_help(format!("pass `-p {key}=…`")));
+            }
+            defaulted = (!has_value(key)).then_some(partitioning);
+        }
+        if self.is_template {
+            return Ok(None);
+        }
+        context.scheduled_time =
+            self.scheduled_time.filter(|_| !is_argument(SCHEDULED_TIME_PARAMETER));
+        logical_time::bind(graph, parameters, context, jiff::Timestamp::now().into())?;
+        Ok(defaulted.zip(context.partition.as_ref()).map(|(partitioning, partition)| {
+            let (name, period) = (&partitioning.name, partitioning.period.as_str());
+            format!("running for {name}={}, the last complete {period}", partition.key)
+        }))
     }
 
     /// The values from the parameters file, the environment and the arguments, for a program that

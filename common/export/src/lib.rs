@@ -6,10 +6,9 @@
 mod argo;
 mod step_functions;
 
-use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
+use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, PipelineSettings, Task};
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::markers::has_markers;
-use dagmar_common::schedule::Schedule;
 use dagmar_common::step_path::{format_frame_key, format_step_path};
 use dagmar_common::value::Value;
 use dagmar_compiler::{ExportTarget, PipelineElement};
@@ -18,7 +17,6 @@ use dagmar_compiler::{ExportTarget, PipelineElement};
 #[derive(Clone, Copy, Debug)]
 pub struct ExportRequest<'a> {
     pub graph: &'a Graph,
-    pub schedule: Option<&'a Schedule>,
     /// The name of the pipeline, or of its file.
     pub name: &'a str,
     /// The URL of the shared store.
@@ -26,7 +24,7 @@ pub struct ExportRequest<'a> {
     pub plan: Digest,
 }
 
-/// A step or a parameter that an engine cannot express.
+/// A step, a parameter or a setting that an engine cannot express.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
     pub element: PipelineElement,
@@ -54,6 +52,12 @@ pub trait Exporter {
         None
     }
 
+    /// Whether the engine can give a run its partition and its scheduled time, and limit a pipeline
+    /// to one run at a time.
+    fn manages_runs(&self) -> bool {
+        false
+    }
+
     /// Checks what concerns several steps at once.
     fn check_graph(&self, _graph: &Graph) -> Vec<Unsupported> {
         Vec::new()
@@ -71,7 +75,13 @@ pub trait Exporter {
         let mut reject =
             |element, limitation| unsupported.push(Unsupported { element, limitation });
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+        for (key, limitation) in unsupported_settings(&graph.settings, self.manages_runs()) {
+            reject(PipelineElement::Setting(key), limitation);
+        }
         for parameter in &graph.parameters {
+            if parameter.is_bound && graph.settings.partition.is_none() && !self.manages_runs() {
+                reject(PipelineElement::Parameter(parameter.name.clone()), LOGICAL_TIME);
+            }
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
                 reject(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
             }
@@ -118,6 +128,34 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
     }
 }
 
+fn unsupported_settings(
+    settings: &PipelineSettings,
+    manages_runs: bool,
+) -> impl Iterator<Item = (&'static str, Limitation)> {
+    let PipelineSettings { partition, triggers, max_runs, deadline, notify } = settings;
+    let catches_up = triggers.schedule.as_ref().is_some_and(|it| it.catch_up.is_some());
+    let keys = [
+        ("partition", partition.is_some() && !manages_runs, LOGICAL_TIME),
+        ("on.schedule", catches_up, CATCH_UP),
+        ("on.success", !triggers.success.is_empty(), COORDINATOR),
+        ("on.objects", triggers.objects.is_some(), COORDINATOR),
+        ("max_runs", max_runs.is_some_and(|count| count > 1 || !manages_runs), COORDINATOR),
+        ("deadline", deadline.is_some(), COORDINATOR),
+        ("notify", !notify.is_empty(), COORDINATOR),
+    ];
+    keys.into_iter().filter_map(|(key, is_used, limitation)| is_used.then_some((key, limitation)))
+}
+
+const COORDINATOR: Limitation = Limitation {
+    reason: "needs a Dagmar coordinator",
+    help: "remove the key, or run the pipeline on a cluster with `dagmar deploy`",
+};
+const CATCH_UP: Limitation =
+    Limitation { reason: "has `catch_up`, which needs a Dagmar coordinator", ..COORDINATOR };
+const LOGICAL_TIME: Limitation = Limitation {
+    reason: "needs the logical time of a run, which the engine does not provide",
+    help: "parameters: {day: {type: date}}    to pass the date with each run",
+};
 const PARAMETER_NAME: Limitation = Limitation {
     reason: "is a parameter name that the engine does not accept",
     help: "use only ASCII letters, digits, `_` and `-` in parameter names",

@@ -156,7 +156,7 @@ pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
 pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
     let parameter = |(name, kind): (&String, &ParameterKind)| {
         let (name, kind) = (name.clone(), *kind);
-        parameter_to_wire(&Parameter { name, kind, default: None, description: String::new() })
+        parameter_to_wire(&Parameter { name, kind, ..Parameter::default() })
     };
     wire::DeclaredTypes { parameters: kinds.iter().map(parameter).collect() }.encode_to_vec()
 }
@@ -179,6 +179,17 @@ pub fn decode_parameters(graph: &[u8]) -> Result<Vec<Parameter>, DecodeError> {
     }
     let message = GraphParameters::decode(graph).map_err(|error| malformed(&error.to_string()))?;
     message.parameters.into_iter().map(parameter_from_wire).collect()
+}
+
+/// Decodes only the settings of a graph.
+pub fn decode_settings(graph: &[u8]) -> Result<super::PipelineSettings, DecodeError> {
+    #[derive(prost::Message)]
+    struct GraphSettings {
+        #[prost(message, optional, tag = "14")]
+        settings: Option<wire::PipelineSettings>,
+    }
+    let message = GraphSettings::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    message.settings.map_or_else(|| Ok(Default::default()), super::PipelineSettings::from_wire)
 }
 
 /// Decodes only the result of a graph.
@@ -437,6 +448,8 @@ fn type_to_wire(kind: ParameterKind) -> wire::ParameterKind {
         ParameterKind::Object => wire::ParameterKind::Object,
         ParameterKind::File => wire::ParameterKind::File,
         ParameterKind::Dir => wire::ParameterKind::Dir,
+        ParameterKind::Date => wire::ParameterKind::Date,
+        ParameterKind::DateTime => wire::ParameterKind::Datetime,
     }
 }
 
@@ -451,6 +464,8 @@ fn type_from_wire(kind: i32) -> Result<ParameterKind, DecodeError> {
         Ok(wire::ParameterKind::Object) => Ok(ParameterKind::Object),
         Ok(wire::ParameterKind::File) => Ok(ParameterKind::File),
         Ok(wire::ParameterKind::Dir) => Ok(ParameterKind::Dir),
+        Ok(wire::ParameterKind::Date) => Ok(ParameterKind::Date),
+        Ok(wire::ParameterKind::Datetime) => Ok(ParameterKind::DateTime),
         Ok(wire::ParameterKind::Unspecified) | Err(_) => {
             Err(malformed("a parameter has an unknown kind"))
         }
@@ -463,14 +478,17 @@ fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
         kind: type_to_wire(parameter.kind).into(),
         default: parameter.default.as_ref().map(|value| value.raw_json().to_owned()),
         description: parameter.description.clone(),
+        choices: parameter.choices.iter().map(|value| value.raw_json().to_owned()).collect(),
+        is_implicit: parameter.is_implicit,
+        is_bound: parameter.is_bound,
     }
 }
 
 pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter, DecodeError> {
     let kind = type_from_wire(message.kind)?;
-    if let Some(text) = &message.default {
+    for text in message.default.iter().chain(&message.choices) {
         let value = Value::parse(text).map_err(|error| {
-            DecodeError::Malformed(format!("a default is not valid JSON: {error}"))
+            DecodeError::Malformed(format!("a default or a choice is not valid JSON: {error}"))
         })?;
         if value.raw_json() != text {
             return Err(DecodeError::NotCanonical);
@@ -481,6 +499,9 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
         kind,
         default: message.default.map(Value::from_raw_json),
         description: message.description,
+        choices: message.choices.into_iter().map(Value::from_raw_json).collect(),
+        is_implicit: message.is_implicit,
+        is_bound: message.is_bound,
     })
 }
 

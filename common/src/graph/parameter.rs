@@ -2,19 +2,30 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime};
+
 use super::Graph;
 use crate::data::DataRef;
 use crate::markers::Marker;
 use crate::python_objects;
 use crate::value::Value;
 
+const DATE_BYTES: usize = "2026-12-01".len();
+
 /// A declared parameter of a pipeline.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parameter {
     pub name: String,
     pub kind: ParameterKind,
     pub default: Option<Value>,
     pub description: String,
+    /// The allowed values; empty if all values of the type are allowed.
+    pub choices: Vec<Value>,
+    /// Whether `partition` or `on` declares it, instead of an entry in `parameters`.
+    pub is_implicit: bool,
+    /// Whether [`crate::logical_time::bind`] gives it a value, so that users need not.
+    pub is_bound: bool,
 }
 
 /// The declared type of a parameter.
@@ -32,6 +43,10 @@ pub enum ParameterKind {
     File,
     /// A [`DataRef::Dir`], which a step gets as a path.
     Dir,
+    /// A string such as `2026-12-01`.
+    Date,
+    /// A string such as `2026-12-01T06:00:00+01:00`, with or without an offset.
+    DateTime,
 }
 
 impl ParameterKind {
@@ -67,6 +82,8 @@ impl ParameterKind {
             ParameterKind::Object => "object",
             ParameterKind::File => "file",
             ParameterKind::Dir => "dir",
+            ParameterKind::Date => "date",
+            ParameterKind::DateTime => "datetime",
         }
     }
 
@@ -82,6 +99,8 @@ impl ParameterKind {
             (declared, ParameterKind::Any) if python_objects::is_object(value) => {
                 !declared.is_data()
             }
+            (ParameterKind::Date, _) => value.as_text().is_some_and(|text| is_date(&text)),
+            (ParameterKind::DateTime, _) => value.as_text().is_some_and(|text| is_datetime(&text)),
             (declared, found) => declared == found,
         }
     }
@@ -91,6 +110,7 @@ impl ParameterKind {
         let value = match (self, text) {
             (ParameterKind::Any, _) => Value::infer(text),
             (ParameterKind::Text, _) => Value::text(text),
+            (ParameterKind::Date | ParameterKind::DateTime, _) => Value::infer(text),
             // Python's spelling.
             (ParameterKind::Boolean, "True") => Value::from_raw_json("true"),
             (ParameterKind::Boolean, "False") => Value::from_raw_json("false"),
@@ -105,6 +125,19 @@ impl ParameterKind {
         let quoted = Value::parse(text).ok().filter(|_| self == ParameterKind::Text);
         quoted.filter(|value| self.accepts(value)).or_else(|| self.parse(text))
     }
+}
+
+/// Only the one spelling that every language reads, and that sorts as text.
+fn is_date(text: &str) -> bool {
+    text.len() == DATE_BYTES && text.parse::<Date>().is_ok_and(|date| date.to_string() == text)
+}
+
+fn is_datetime(text: &str) -> bool {
+    let Some((date, time)) = text.split_at_checked(DATE_BYTES) else { return false };
+    is_date(date)
+        && time.starts_with(['T', ' '])
+        && !time.contains('[')
+        && (text.parse::<Timestamp>().is_ok() || text.parse::<DateTime>().is_ok())
 }
 
 /// The declared types of a pipeline's parameters by name, as tasks need them for their outputs.
@@ -184,6 +217,19 @@ mod tests {
         check(Boolean, "True", Some("true"));
         check(Boolean, "yes", None);
         check(List, "[1.10,2]", Some("[1.10, 2]"));
+        let (date, datetime) = (ParameterKind::Date, ParameterKind::DateTime);
+        for text in ["2026-12-01", "\"2026-12-01\""] {
+            check(date, text, Some("\"2026-12-01\""));
+        }
+        for text in ["2026-02-30", "20261201", "2026-12-1", "2026-12-01T00:00:00Z"] {
+            check(date, text, None);
+        }
+        for text in ["2026-12-01T06:00:00Z", "2026-12-01T06:00:00+01:00", "2026-12-01 06:00"] {
+            check(datetime, text, Some(&format!("\"{text}\"")));
+        }
+        for text in ["2026-12-01", "2026-12-01T25:00:00Z", "2026-12-01T06:00[UTC]", "now"] {
+            check(datetime, text, None);
+        }
     }
 
     #[test]

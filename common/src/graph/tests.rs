@@ -41,7 +41,7 @@ fn map_graph() -> Graph {
             name: "list".into(),
             kind: ParameterKind::List,
             default: Some(Value::infer("[1,2]")),
-            description: String::new(),
+            ..Parameter::default()
         }],
         tasks: vec![script("echo é")],
         composites: vec![Composite::new(CompositeMode::Map {

@@ -311,6 +311,8 @@ pub struct TrialName {
     /// Distinguishes the trace of the run from those of other runs with the same id.
     pub origin: WallTime,
     pub tag: Arc<str>,
+    /// The time for which a schedule has started the run.
+    pub scheduled_time: Option<WallTime>,
     /// The dot path of the step: `step`, or `map.3.step`.
     pub path: Arc<str>,
     /// The node in its section, which ties starts and outcomes to a position in the graph.

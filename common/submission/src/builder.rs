@@ -142,6 +142,7 @@ impl<'a> SubmissionBuilder<'a> {
             Some(run) => Some(run.clone()),
             None => run_id_from_environment()?,
         };
+        pipeline.partition_notice.iter().for_each(|notice| self.notices.info(notice));
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),

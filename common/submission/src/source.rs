@@ -138,7 +138,7 @@ impl SubmissionBuilder<'_> {
     }
 }
 
-/// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
+/// Adds the logical time of an earlier run, and its parameters with lower precedence than `-p` and the environment:
 /// those that the user set explicitly, and the others that `should_inherit` accepts unless a parameters file
 /// replaces them. Hidden parameters are constants of the earlier pipeline, and stay there.
 pub fn inherit_parameters(
@@ -154,6 +154,7 @@ pub fn inherit_parameters(
             && (is_explicit(name) || !has_file && should_inherit(name, value))
     });
     source.inherited = inherited.cloned().collect();
+    source.scheduled_time = record.context.scheduled_time;
     source.data_paths.clone_from(&record.context.data_paths);
 }
 

@@ -60,9 +60,6 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/ExplainRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/EstimateEndTime", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetCaller", Roles(VIEWERS)),
-    ("/dagmar.v1.ScheduleService/SetSchedule", Roles(SUBMITTERS)),
-    ("/dagmar.v1.ScheduleService/ListSchedules", Roles(VIEWERS)),
-    ("/dagmar.v1.ScheduleService/RemoveSchedule", Roles(SUBMITTERS)),
     ("/dagmar.v1.BlobService/GetStore", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/FindMissingBlobs", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/PutBlobs", Roles(SUBMITTERS_AND_WORKERS)),
@@ -120,7 +117,7 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 const LEADER_ONLY: [&str; 11] = [
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
-    "/dagmar.v1.ScheduleService/",
+    "/dagmar.v1.PipelineService/",
     // Output goes to every coordinator.
     "/dagmar.v1.WorkerService/Lease",
     "/dagmar.v1.WorkerAdminService/",

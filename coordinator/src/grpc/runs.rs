@@ -487,7 +487,10 @@ fn validate_submission(
     request: v1::SubmitRunRequest,
     submitter: Submitter,
 ) -> Result<Submission, Error> {
-    submission(submit_yaml::compile_request(request, submitter)?).map_err(malformed_error)
+    let request = submit_yaml::compile_request(request, submitter)?;
+    let mut submission = submission(request).map_err(malformed_error)?;
+    submit_yaml::bind_logical_time(&mut submission, dagmar_daemon::clock::wall())?;
+    Ok(submission)
 }
 
 fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {

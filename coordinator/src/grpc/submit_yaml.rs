@@ -2,8 +2,12 @@
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::encode;
+use dagmar_common::graph::{self, Graph, ParameterKind, encode};
 use dagmar_common::ids::Digest;
+use dagmar_common::logical_time;
+use dagmar_common::record::Submission;
+use dagmar_common::time::WallTime;
+use dagmar_common::value::Value;
 use dagmar_compiler::{
     Diagnostics, ParameterSources, Severity, check_conditions, compile, initial_values,
 };
@@ -40,7 +44,13 @@ pub fn compile_request(
     }
     let text = std::mem::take(&mut request.pipeline);
     let compiled = compile(SOURCE_NAME, &text);
-    let overrides = request.parameters.iter().map(|value| format!("{}={}", value.name, value.json));
+    let declared = compiled.declarations.as_ref().map_or(&[][..], |it| &it.parameters);
+    let overrides = request.parameters.iter().map(|v1::NamedValue { name, json, .. }| {
+        // The quotes of a JSON string would become part of a text.
+        let is_text = declared.iter().any(|it| it.name == *name && it.kind == ParameterKind::Text);
+        let text = Value::parse(json).ok().filter(|_| is_text).and_then(|value| value.as_text());
+        format!("{name}={}", text.as_ref().unwrap_or(json))
+    });
     let overrides = ParameterSources {
         arguments: &overrides.collect::<Vec<_>>(),
         ..ParameterSources::default()
@@ -61,6 +71,20 @@ pub fn compile_request(
     request.parameters =
         values.into_iter().map(|(name, value)| named_value(&name, &value)).collect();
     Ok(request)
+}
+
+/// Fixes the logical time of a run. The partition in its context is derived from its parameters,
+/// whatever the client has sent. A submission that a client has bound stays the same.
+pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(), Error> {
+    let Submission { graph, parameters, context, .. } = submission;
+    // `apply` rejects a malformed graph with a better message.
+    let (Ok(settings), Ok(declared)) = (graph::decode_settings(graph), graph::decode_parameters(graph))
+    else {
+        return Ok(());
+    };
+    settings.validate()?;
+    let graph = Graph { settings, parameters: declared, ..Graph::default() };
+    logical_time::bind(&graph, parameters, context, now)
 }
 
 /// The conditions of a `Graph` message; decoding skips its other fields, which can be large.
@@ -142,6 +166,24 @@ mod tests {
             )
             .is_ok()
         );
+    }
+
+    #[test]
+    fn a_submission_gets_its_partition_and_keeps_it() {
+        let pipeline = "partition: {day: {every: day, from: 1970-01-01}}\n\
+                        parameters: {target: {choices: [dev, prod]}}\nsteps: {a: {type: stub}}";
+        let day = |number: i64| WallTime(number * 86_400_000_000);
+        let bound = |parameters: &[(&str, &str)]| {
+            let request = submit_pipeline(pipeline, parameters).unwrap();
+            let mut submission = dagmar_proto::convert::submission(request).unwrap();
+            bind_logical_time(&mut submission, day(10)).unwrap();
+            let first = submission.clone();
+            bind_logical_time(&mut submission, day(20)).unwrap();
+            assert_eq!(submission, first);
+            submission.context.partition.unwrap().key
+        };
+        assert_eq!(bound(&[("target", "dev")]), "1970-01-10");
+        assert_eq!(bound(&[("target", "\"prod\""), ("day", "\"2026-12-01\"")]), "2026-12-01");
     }
 
     #[test]

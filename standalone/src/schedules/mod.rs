@@ -13,23 +13,22 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use dagmar_api::schedules::{ScheduleRequest, ScheduleResponse, ScheduleSelector, ScheduleService};
+use dagmar_api::Notices;
 use dagmar_client::contexts::configuration_home;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::RunSummary;
-use dagmar_common::schedule::{CronExpression, Schedule};
-use dagmar_common::time::WallTime;
-use dagmar_compiler::next_fire_time_zoned;
-use dagmar_proto::convert::timestamp;
-use dagmar_proto::v1;
+use dagmar_common::schedule::Schedule;
+use dagmar_common::time::{Span, WallTime};
+use dagmar_compiler::CompiledPipeline;
 use dagmar_runs::index;
 use dagmar_storage::files;
 use dagmar_submission::in_place_snapshot::SnapshotLimits;
-use jiff::{RoundMode, ToSpan, Unit, Zoned, ZonedRound};
 use serde::{Deserialize, Serialize};
 
-use crate::{Project, StandaloneBackend};
+use crate::Project;
 
 /// The tag of scheduled runs.
 const TAG: &str = "scheduled";
@@ -54,69 +53,122 @@ pub struct LocalSchedule {
     environment: BTreeMap<String, String>,
 }
 
-impl ScheduleService for StandaloneBackend {
-    /// Installs the schedule in systemd, or in cron if systemd is unavailable.
-    fn set_schedule(&self, request: ScheduleRequest) -> Result<ScheduleResponse, Error> {
-        let ScheduleRequest { name, schedule, submission, run_arguments, .. } = request;
-        let environment =
-            INHERITED_VARIABLES.into_iter().chain(SnapshotLimits::VARIABLES).filter_map(|name| {
-                let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
-                Some((name.to_owned(), value))
-            });
-        let context = &submission.context;
-        let suffix = context.python_pipeline.as_ref().map(|python| format!(":{}", python.name));
-        let local = LocalSchedule {
-            directory: self.project.root().to_owned(),
-            file: format!("{}{}", context.pipeline_file, suffix.unwrap_or_default()).into(),
-            pipeline: context.pipeline().to_owned(),
-            cron: schedule.cron.as_str().to_owned(),
-            time_zone: schedule.time_zone.clone(),
-            arguments: run_arguments,
-            environment: environment.collect(),
-        };
-        let program = current_exe()?;
-        local.save(&name)?;
-        let mut hints = if systemd::is_available() {
-            systemd::install(&name, &local, &schedule, &program)?;
-            vec![
-                "scheduler  systemd (to run while logged out: loginctl enable-linger)".to_owned(),
-                format!("logs       journalctl --user -u dagmar-{name}"),
-            ]
-        } else {
-            crontab::install(&name, &schedule, &program)?;
-            vec!["scheduler  cron (crontab -l)".to_owned()]
-        };
-        hints.push(format!("run now    dagmar schedule start {name}"));
-        Ok(ScheduleResponse { next_time: local.next_time(), hints })
-    }
+/// A schedule in a list of schedules.
+pub struct ScheduleSummary {
+    pub name: String,
+    /// The path of the pipeline file.
+    pub pipeline: PathBuf,
+    pub schedule: Schedule,
+    pub last_run: Option<RunSummary>,
+}
 
-    fn list_schedules(&self) -> Result<Vec<v1::ScheduleSummary>, Error> {
-        let entries = fs::read_dir(definitions_directory()?).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| {
-            let name = entry.file_name().into_string().ok()?;
-            name.strip_suffix(EXTENSION).map(str::to_owned)
+/// The schedule of a pipeline, if it has one. Fails if systemd or cron cannot start its runs
+/// correctly, and warns about the settings that they ignore.
+pub fn schedule_of(
+    pipeline: &CompiledPipeline,
+    notices: &Notices,
+) -> Result<Option<Schedule>, Error> {
+    let graph = graph::decode(&pipeline.graph)
+        .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+    let (settings, triggers) = (&graph.settings, &graph.settings.triggers);
+    let others =
+        [("on.success", !triggers.success.is_empty()), ("on.objects", triggers.objects.is_some())];
+    // A partition must not start before all of its conditions hold.
+    let is_needed = settings.partition.is_some() || triggers.schedule.is_none();
+    if let Some((key, _)) = others.iter().find(|(_, is_used)| *is_used && is_needed) {
+        return Err(Error::new(Code::Usage, format!("`{key}` needs a coordinator"))
+            .with_help("dagmar dev    starts one on this machine")
+            .with_help("dagmar deploy FILE    activates all triggers on it"));
+    }
+    let Some(trigger) = &triggers.schedule else { return Ok(None) };
+    let is_missing = |parameter: &&Parameter| {
+        !parameter.is_bound && pipeline.parameters.iter().all(|(name, _)| **name != *parameter.name)
+    };
+    if let Some(Parameter { name, .. }) = graph.parameters.iter().find(is_missing) {
+        return Err(Error::new(Code::Usage, format!("missing value for parameter {name}"))
+            .with_help(format!("dagmar schedule install FILE -p {name}=…")));
+    }
+    let limits =
+        [("catch_up", trigger.catch_up.is_some()), ("max_runs", settings.max_runs.is_some())];
+    for (key, _) in others.into_iter().chain(limits).filter(|(_, is_used)| *is_used) {
+        notices.warn(format!("`{key}` has no effect on this machine; it needs `dagmar deploy`"));
+    }
+    settings.schedule()
+}
+
+/// Installs a schedule in systemd, or in cron if systemd is unavailable. At each due time, `dagmar
+/// run` gets the pipeline of `context` and `arguments`. Returns hints for the user.
+pub fn install(
+    name: &str,
+    directory: &Path,
+    context: &RunContext,
+    schedule: &Schedule,
+    arguments: Vec<String>,
+) -> Result<Vec<String>, Error> {
+    let environment =
+        INHERITED_VARIABLES.into_iter().chain(SnapshotLimits::VARIABLES).filter_map(|name| {
+            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+            Some((name.to_owned(), value))
         });
-        let mut names: Vec<String> = names.collect();
-        names.sort();
-        names.into_iter().map(|name| Ok(LocalSchedule::load(&name)?.into_summary(name))).collect()
-    }
+    let suffix = context.python_pipeline.as_ref().map(|python| format!(":{}", python.name));
+    let local = LocalSchedule {
+        directory: directory.to_owned(),
+        file: format!("{}{}", context.pipeline_file, suffix.unwrap_or_default()).into(),
+        pipeline: context.pipeline().to_owned(),
+        cron: schedule.cron.as_str().to_owned(),
+        time_zone: schedule.time_zone.clone(),
+        arguments,
+        environment: environment.collect(),
+    };
+    let program = current_exe()?;
+    local.save(name)?;
+    let mut hints = if systemd::is_available() {
+        systemd::install(name, &local, schedule, &program)?;
+        vec![
+            "scheduler  systemd (to run while logged out: loginctl enable-linger)".to_owned(),
+            format!("logs       journalctl --user -u dagmar-{name}"),
+        ]
+    } else {
+        crontab::install(name, schedule, &program)?;
+        vec!["scheduler  cron (crontab -l)".to_owned()]
+    };
+    hints.push(format!("run now    dagmar schedule start {name}"));
+    Ok(hints)
+}
 
-    fn remove_schedule(&self, selector: &ScheduleSelector) -> Result<String, Error> {
-        let path = &selector.name_or_path;
-        let query = path.display();
-        for name in [name_for(self.project.root(), path), query.to_string()] {
-            let path = definition_path(&name)?;
-            if path.exists() {
-                systemd::remove(&name)?;
-                crontab::remove(&name)?;
-                // Remove the definition last, so that the command can be retried after a failure.
-                fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
-                return Ok(name);
-            }
+/// All schedules of the user, by name.
+pub fn list() -> Result<Vec<ScheduleSummary>, Error> {
+    let entries = fs::read_dir(definitions_directory()?).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| {
+        let name = entry.file_name().into_string().ok()?;
+        name.strip_suffix(EXTENSION).map(str::to_owned)
+    });
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    let summary = |name: String| {
+        let local = LocalSchedule::load(&name)?;
+        let (pipeline, last_run) = (local.directory.join(&local.file), local.last_run());
+        Ok(ScheduleSummary { name, pipeline, schedule: local.schedule()?, last_run })
+    };
+    names.into_iter().map(summary).collect()
+}
+
+/// Removes the schedule with this name, or that of a pipeline file in `directory`. Returns its name.
+pub fn remove(directory: &Path, name_or_path: &Path) -> Result<String, Error> {
+    let query = name_or_path.display();
+    for name in [name_for(directory, name_or_path), query.to_string()] {
+        let path = definition_path(&name)?;
+        if path.exists() {
+            systemd::remove(&name)?;
+            crontab::remove(&name)?;
+            // Remove the definition last, so that the command can be retried after a failure.
+            fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
+            return Ok(name);
         }
-        Err(Error::new(Code::NotFound, format!("{query} has no schedule"))
-            .with_help("dagmar schedule ls"))
     }
+    Err(Error::new(Code::NotFound, format!("{query} has no schedule on this machine"))
+        .with_help("dagmar schedule ls")
+        .with_help("dagmar pipeline ls    lists the pipelines that are deployed on a cluster"))
 }
 
 /// Names the schedule of a pipeline file; two files never share a name.
@@ -150,32 +202,26 @@ impl LocalSchedule {
         files::replace(&definition_path(name)?, format!("{text}\n").as_bytes())
     }
 
-    /// Replaces this process with a run of the pipeline. Returns only if that fails.
-    pub fn exec(&self) -> Result<(), Error> {
+    /// Replaces this process with the run for the latest due time, which may be hours ago if the
+    /// machine was asleep. Returns only if that fails.
+    pub fn exec(&self, now: WallTime) -> Result<(), Error> {
         let mut command = Command::new(current_exe()?);
-        command.args(["run", "--tag", TAG]).args(&self.arguments).arg(&self.file);
+        let time = self.schedule()?.latest_time(now).unwrap_or(now).rfc3339_seconds();
+        command.args(["run", "--tag", TAG, "--scheduled-time", &time]);
+        command.args(&self.arguments).arg(&self.file);
         let error = command.current_dir(&self.directory).envs(&self.environment).exec();
         let message = format!("cannot run {} in {}", self.file.display(), self.directory.display());
         Err(Error::new(Code::Storage, message).with_detail(error.to_string()))
     }
 
     /// Whether the pipeline is due in the current minute.
-    pub fn is_due(&self, now: &Zoned) -> bool {
-        let minute =
-            now.round(ZonedRound::new().smallest(Unit::Minute).mode(RoundMode::Floor)).ok();
-        minute.is_some_and(|minute| {
-            let before = minute.checked_sub(1.second()).ok();
-            before.and_then(|before| self.next_after(&before)).is_some_and(|next| next == minute)
-        })
+    pub fn is_due(&self, now: WallTime) -> Result<bool, Error> {
+        let latest = self.schedule()?.latest_time(now);
+        Ok(latest.is_some_and(|time| now.since(time) < Span::from_secs(60)))
     }
 
-    fn next_after(&self, now: &Zoned) -> Option<Zoned> {
-        let cron = self.cron.parse::<CronExpression>().ok()?;
-        next_fire_time_zoned(&Schedule { cron, time_zone: self.time_zone.clone() }, now)
-    }
-
-    fn next_time(&self) -> Option<WallTime> {
-        self.next_after(&Zoned::now()).map(|next| WallTime(next.timestamp().as_microsecond()))
+    fn schedule(&self) -> Result<Schedule, Error> {
+        Schedule::new(&self.cron, self.time_zone.clone())
     }
 
     /// The latest scheduled run; None if there is none or the directory is unreadable.
@@ -184,24 +230,6 @@ impl LocalSchedule {
         let project = Project::with_state(&self.directory, state.map(String::as_str));
         let runs = index::read(&project.history()).ok()?.runs;
         runs.into_iter().rev().find(|run| run.tag == TAG && run.pipeline == self.pipeline)
-    }
-
-    fn into_summary(self, name: String) -> v1::ScheduleSummary {
-        let last = self.last_run().map(|run| v1::ScheduleTick {
-            time: Some(timestamp(run.submitted_at)),
-            run: Some((&run).into()),
-            is_removed: false,
-        });
-        v1::ScheduleSummary {
-            name,
-            next_run_time: self.next_time().map(timestamp),
-            recent_ticks: Vec::from_iter(last),
-            pipeline: self.directory.join(&self.file).display().to_string(),
-            file: self.file.display().to_string(),
-            cron: self.cron,
-            time_zone: self.time_zone.unwrap_or_default(),
-            ..v1::ScheduleSummary::default()
-        }
     }
 }
 
@@ -248,32 +276,13 @@ mod tests {
         }
     }
 
-    fn at(text: &str) -> Zoned {
-        text.parse().unwrap()
-    }
-
-    #[test]
-    fn the_next_time_is_that_of_the_time_zone() {
-        let check = |cron, zone, now: &str, expected: Option<&str>| {
-            assert_eq!(schedule(cron, zone).next_after(&at(now)), expected.map(at), "{cron} {now}");
-        };
-        let friday = "2026-12-18T06:00[UTC]";
-        check("0 6 * * 1-5", None, friday, Some("2026-12-21T06:00[UTC]"));
-        let oslo = Some("Europe/Oslo");
-        check("0 6 * * 1-5", oslo, "2026-12-18T04:59[UTC]", Some("2026-12-18T05:00[UTC]"));
-        check("0 6 * * *", oslo, "2026-07-01T00:00[UTC]", Some("2026-07-01T04:00[UTC]"));
-        check("0 0 29 2 *", None, friday, Some("2028-02-29T00:00[UTC]"));
-        // 02:30 does not exist on the day when daylight saving time starts.
-        check("30 2 * * *", oslo, "2027-03-28T00:00[UTC]", Some("2027-03-28T01:30[UTC]"));
-    }
-
     #[test]
     fn a_run_is_due_only_during_its_minute() {
         let schedule = schedule("0 6 * * 1-5", Some("Europe/Oslo"));
-        assert!(schedule.is_due(&at("2026-12-18T05:00:59[UTC]")));
-        for other in ["2026-12-18T04:59:59[UTC]", "2026-12-18T05:01[UTC]", "2026-12-19T05:00[UTC]"]
-        {
-            assert!(!schedule.is_due(&at(other)), "{other}");
+        let is_due = |text: &str| schedule.is_due(text.parse::<jiff::Timestamp>().unwrap().into());
+        assert!(is_due("2026-12-18T05:00:59Z").unwrap());
+        for other in ["2026-12-18T04:59:59Z", "2026-12-18T05:01:00Z", "2026-12-19T05:00:00Z"] {
+            assert!(!is_due(other).unwrap(), "{other}");
         }
     }
 

@@ -27,7 +27,7 @@ fn common_terms_lead_to_their_guide() {
         ("artifact", "guides/artifacts.md"),
         ("checkpoint", "guides/checkpoints.md"),
         ("retention", "operations/retention.md"),
-        ("trigger", "guides/schedules.md"),
+        ("trigger", "guides/triggers.md"),
         ("concurrency", "guides/resources.md"),
         ("alert", "guides/alerts.md"),
         ("high availability", "operations/high-availability.md"),

@@ -95,14 +95,13 @@ fn raw_submission(context: &Json) -> Json {
     })
 }
 
-/// Asserts that neither a run nor a schedule can have this context.
+/// Asserts that neither a run nor a deployed pipeline can have this context.
 #[track_caller]
 pub fn assert_refused(cluster: &Cluster, context: &Json, expected: &str) {
     let submission = raw_submission(context);
-    let schedule =
-        json!({"schedule": {"name": "s", "cron": "0 6 * * *", "submission": submission}});
+    let deploy = json!({"name": "s", "submission": submission});
     for (method, request) in
-        [("RunService/SubmitRun", &submission), ("ScheduleService/SetSchedule", &schedule)]
+        [("RunService/SubmitRun", &submission), ("PipelineService/DeployPipeline", &deploy)]
     {
         let response = call(cluster, method, request);
         assert!(

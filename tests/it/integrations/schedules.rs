@@ -2,7 +2,6 @@
 
 use std::process::{Command, Stdio};
 
-use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject};
 use crate::support::schedules::{NIGHTLY, dagmar, project};
 
@@ -64,7 +63,7 @@ fn run_like_cron(project: &TestProject, command: &str) {
 #[test]
 fn with_a_time_zone_the_command_checks_whether_it_is_due() {
     // This pipeline is due in every minute.
-    let pipeline = "schedule: {cron: '* * * * *', time_zone: Europe/Oslo}\n\
+    let pipeline = "on: {schedule: {cron: '* * * * *', time_zone: Europe/Oslo}}\n\
                     steps: {tell: {command: 'echo ran >> told'}}\n";
     let no_systemd = ("systemctl", "#!/bin/sh\nexit 1\n");
     let project = project(pipeline, &[("crontab", CRONTAB), no_systemd]);
@@ -79,7 +78,7 @@ fn with_a_time_zone_the_command_checks_whether_it_is_due() {
 
 #[test]
 fn an_invalid_schedule_is_a_pipeline_error() {
-    let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
+    let project = project("on: {schedule: 0 6 * * MO}\nsteps: {a: {type: stub}}\n", &[]);
     let lint = project.dagmar(&["lint"]);
     assert!(
         lint.err.contains("E0154") && lint.err.contains("invalid weekday `MO`"),
@@ -96,87 +95,23 @@ fn an_invalid_schedule_is_a_pipeline_error() {
 }
 
 #[test]
-fn a_cluster_runs_a_scheduled_pipeline() {
-    let mut cluster = Cluster::with("schedule: '* * * * *'\nsteps: {say: {command: echo hello}}\n");
-    let added = cluster.dagmar(&["schedule", "add", "--name", "often"]);
-    assert!(added.out.starts_with("scheduled often on the cluster, next run on "), "{added:?}");
-    Cluster::kill(&mut cluster.coordinator);
-    cluster.start_coordinator();
-    // This takes at most a minute.
-    let started_at = std::time::Instant::now();
-    let listed = loop {
-        let listed = cluster.dagmar(&["schedule", "ls"]).out;
-        if listed.contains("✓ done") || started_at.elapsed().as_secs() > 120 {
-            break listed;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(200));
-    };
-    let run = listed.split_whitespace().find(|word| word.starts_with("often-2"));
-    let run = run.unwrap_or_else(|| panic!("no run: {listed}"));
-    assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
-    let retried = cluster.dagmar(&["retry", run, "--step", "say", "--dry-run"]);
-    assert!(retried.err.contains("belongs to the schedule often"), "{retried:?}");
-    // The schedule's history survives removing the run, updating the pipeline and a restart.
-    crate::support::project::wait_until("the run is removed", || {
-        (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
-    });
-    assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaced"));
-    Cluster::kill(&mut cluster.coordinator);
-    cluster.start_coordinator();
-    let later = cluster.dagmar(&["schedule", "ls"]).out;
-    let has_next_run = later.contains("often-2") && !later.contains(run);
-    assert!(later.contains("removed") || has_next_run, "{later}");
+fn a_late_start_is_for_the_partition_of_its_scheduled_time() {
+    let pipeline = "
+partition: {month: {every: month, from: 2020-01}}
+on: {schedule: '@yearly'}
+steps: {tell: {command: 'echo $month $DAGMAR_SCHEDULED_TIME > told'}}
+";
+    let project = project(pipeline, &[("crontab", CRONTAB), ("systemctl", "#!/bin/sh\nexit 1\n")]);
+    let fixed = dagmar(&project, &["schedule", "install", "-p", "month=2026-01"]);
+    assert!(fixed.err.contains("each run has its own partition"), "{fixed:?}");
+    assert_eq!(dagmar(&project, &["schedule", "install"]).code, Some(0));
+    let table = project.read("tab");
+    let name = table.split_whitespace().find(|word| word.starts_with("pipeline-"));
+    let started = dagmar(&project, &["schedule", "start", name.expect("the entry has its name")]);
+    let told = project.read("told");
+    assert!(told.contains("-12-01 ") && told.ends_with("-01-01T00:00:00Z\n"), "{told}{started:?}");
 
-    assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar run --from"));
-    assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
-    assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaced"));
-    let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
-    let mut add = cluster.project.command(&["schedule", "add", "--on", &cluster.address]);
-    add.current_dir(other.path(""));
-    let refused = crate::support::project::RunningCommand::start(add).wait();
-    assert!(refused.err.contains("another pipeline: pipeline.yaml of "), "{refused:?}");
-    cluster
-        .project
-        .write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
-    assert!(
-        cluster.dagmar(&["schedule", "add"]).err.contains("already exists for another pipeline")
-    );
-    assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));
-    assert_eq!(cluster.dagmar(&["schedule", "add", "--name", "often.eu"]).code, Some(0));
-    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(0));
-    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(7));
-    assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(0));
-    assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(7));
-    let wrong = cluster.project.dagmar(&["schedule", "add"]);
-    assert!(wrong.err.contains("--on"), "{wrong:?}");
-}
-
-#[test]
-fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
-    let pipeline = "name: nightly\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}";
-    let (cluster, clone) = (Cluster::with(pipeline), TestProject::with(pipeline));
-    for dir in [".git/objects", ".git/refs"] {
-        std::fs::create_dir_all(clone.path(dir)).expect("the directory is writable");
-    }
-    clone.write(".git/HEAD", "ref: refs/heads/main\n");
-    let check = |url: &str, arguments: &[&str], expected: &str| {
-        clone.write(".git/config", &format!("[remote \"origin\"]\nurl = {url}\n"));
-        let mut command = cluster.project.command(&["schedule"]);
-        command.args(arguments).args(["--on", &cluster.address]).current_dir(clone.path(""));
-        let output = crate::support::project::RunningCommand::start(command).wait();
-        assert!(output.out.contains(expected) || output.err.contains(expected), "{output:?}");
-    };
-    let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");
-    check(ours, &["add"], "scheduled");
-    check("git@example.org:o/a.git", &["add"], "replaced the existing schedule");
-    check(
-        "ssh://git@example.org:22/o/a/",
-        &["add", "./pipeline.yaml"],
-        "replaced the existing schedule",
-    );
-    check(other, &["add"], "already exists for another pipeline");
-    check(other, &["add", "--name", "b"], "scheduled");
-    check(other, &["rm", "pipeline.yaml"], "removed schedule b");
-    check(other, &["rm", "pipeline.yaml"], "no schedule runs");
-    check(ours, &["rm", &clone.path("pipeline.yaml").to_string_lossy()], "removed schedule");
+    project.write("pipeline.yaml", &pipeline.replace("'@yearly'", "'@yearly', success: ingest"));
+    let refused = dagmar(&project, &["schedule", "install"]);
+    assert!(refused.err.contains("`on.success` needs a coordinator"), "{refused:?}");
 }

@@ -80,9 +80,8 @@ fn a_coordinator_refuses_a_deep_condition_in_every_kind_of_submission() {
     for when in deep_conditions() {
         let graph = BASE64_STANDARD.encode(graph(&when));
         for run in [json!({"graph": graph}), json!({"pipeline": pipeline(&when)})] {
-            let schedule =
-                json!({"schedule": {"name": "s", "cron": "* * * * *", "submission": run}});
-            let calls = [("RunService/SubmitRun", run), ("ScheduleService/SetSchedule", schedule)];
+            let deploy = json!({"name": "s", "submission": run});
+            let calls = [("RunService/SubmitRun", run), ("PipelineService/DeployPipeline", deploy)];
             for (method, request) in calls {
                 let response = post(&cluster, method, &request);
                 assert!(response.contains(REFUSAL), "{method}: {response}");

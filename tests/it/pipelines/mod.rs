@@ -10,6 +10,7 @@ pub mod environment;
 pub mod generated_sections;
 pub mod maps;
 pub mod mutexes;
+pub mod partitions;
 pub mod path_locks;
 pub mod python_values;
 pub mod resident_release;

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
 pub const NIGHTLY: &str = "
-schedule: {cron: 0 6 * * MON-FRI, time_zone: Europe/Oslo}
+on: {schedule: {cron: 0 6 * * MON-FRI, time_zone: Europe/Oslo}}
 parameters: {city: {type: text}}
 steps: {tell: {command: 'echo $city >> told; helper >> told'}}
 ";

@@ -82,6 +82,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         run_id: RunId::new("bench"),
         origin: Default::default(),
         tag: "".into(),
+        scheduled_time: None,
         path: format!("wide.{fence}").into(),
         node: NodeNo(0),
         attempt: 1,

@@ -183,6 +183,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         run_id: RunId::new("r"),
         origin: Default::default(),
         tag: "".into(),
+        scheduled_time: None,
         path: path.into(),
         node: NodeNo(0),
         attempt: 1,

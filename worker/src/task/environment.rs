@@ -663,6 +663,9 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
     for name in ["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"] {
         entries.push_entry(name, tag);
     }
+    if let Some(time) = start.name.scheduled_time {
+        entries.push_entry("DAGMAR_SCHEDULED_TIME", time.rfc3339_seconds().as_bytes());
+    }
     if gets_variables(&start.task)
         && let Some(items) = parameters::items_text(&start.scope, &start.name.maps)
     {

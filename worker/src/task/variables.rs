@@ -41,7 +41,7 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 33] = [
+pub const RESERVED: [&str; 34] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -66,6 +66,7 @@ pub const RESERVED: [&str; 33] = [
     "DAGMAR_FENCE",
     "DAGMAR_IDEMPOTENCY_KEY",
     "DAGMAR_TAG",
+    "DAGMAR_SCHEDULED_TIME",
     "DAGMAR_STATE",
     "DAGMAR_FAILURES",
     "MAGNUS_RUN_ID",

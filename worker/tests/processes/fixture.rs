@@ -236,6 +236,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
             run_id: RunId::new("calm-run"),
             origin: Default::default(),
             tag: "nightly".into(),
+            scheduled_time: None,
             path: "square.2.step".into(),
             node: NodeNo(0),
             attempt: 1,

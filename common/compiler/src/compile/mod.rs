@@ -3,6 +3,7 @@
 mod chains;
 mod cycle;
 mod finalizers;
+mod implicit_parameters;
 mod links;
 mod lint;
 mod output_conflicts;
@@ -34,6 +35,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             description: spec.description,
             time_limit: spec.time_limit,
             result,
+            settings: spec.settings,
             ..Graph::default()
         },
         tasks: HashMap::new(),
@@ -47,9 +49,16 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             kind: parameter.kind,
             default: parameter.default,
             description: parameter.description,
+            choices: parameter.choices,
+            ..Parameter::default()
         });
     }
+    implicit_parameters::declare(&mut lowering.graph);
     lowering.section(spec.root, report);
+    // Only now are the parameters of nested pipelines known.
+    for parameter in &mut lowering.graph.parameters {
+        parameter.is_bound = lowering.graph.settings.binds(&parameter.name);
+    }
     propagate_between_tasks(&mut lowering.graph.tasks);
     let mut graph = lowering.graph.finish();
     python_values::annotate(&mut graph, report);

@@ -52,7 +52,7 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             };
             let name = sanitize(name);
             // A pipeline that declares no parameters accepts any.
-            if has_upstream || declared.is_empty() {
+            if has_upstream || graph.parameters.iter().all(|it| it.is_implicit) {
                 let message = format!("`{name}` is not a declared parameter or upstream output");
                 let help = "declare it under `parameters`, or under `returns` in the step that \
                             writes it";

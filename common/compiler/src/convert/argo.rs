@@ -39,7 +39,7 @@ const REPLACED: [(&str, &str); 12] = [
     (VOLUMES, "use `persistent_volumes`, which mounts claims as writable"),
     ("pvc_for_runnable", "steps share a store; to mount your own volume, use `persistent_volumes`"),
     ("configmap_cache_name", "step results are kept in the store"),
-    ("cron_schedule", "set `schedule: {cron: …, time_zone: …}` in the pipeline"),
+    ("cron_schedule", "set `on: {schedule: {cron: …, time_zone: …}}` in the pipeline"),
     ("retry_strategy", "set `retry` on the steps"),
     ("max_step_duration_in_seconds", "set `timeout` on the steps"),
     ("parallelism", "set `max_parallel` on the map or parallel step"),

@@ -81,8 +81,7 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
     conversion.unresolved = notes(&before.diagnostics);
     if before.graph.is_some() {
         let is_equivalent = |new: &str| {
-            let after = compile(new);
-            after.graph == before.graph && after.schedule == before.schedule
+            compile(new).graph == before.graph
         };
         conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {

@@ -198,6 +198,16 @@ codes! {
     CatalogPath = "E0160",
     fix: "Use a relative path or glob pattern, such as `data/*.csv`.";
 
+    /// The `partition` of the pipeline is malformed, or the run is not for one of its partitions.
+    Partition = "E0161",
+    fix: "Write `partition: {day: {every: day, from: 2026-10-01}}`, and select a partition by its \
+          start, as in `-p day=2026-12-01`.";
+
+    /// An entry under `on` or `notify` names an invalid pipeline, notifier or URL.
+    Trigger = "E0162",
+    fix: "Use the name of another deployed pipeline, the name of a notifier, or a URL such as \
+          `s3://bucket/incoming/`.";
+
     /// A step never runs, because no other step leads to it.
     Unreachable = "E0201",
     fix: "Connect it with `needs`, `next` or `on_failure`, or remove it.";
@@ -254,8 +264,8 @@ codes! {
     /// can refer to a parameter.
     LiteralReference = "E0220",
     fix: "Pass the parameter as a value of its own, and combine the values in the step.";
-    /// The command of a cached step uses `$DAGMAR_RUN`, `$DAGMAR_TAG`, `$DAGMAR_STEP` or
-    /// `$DAGMAR_ITEM`. They are not part of the cache key, so a hit can return a result that was
+    /// The command of a cached step uses `$DAGMAR_RUN`, `$DAGMAR_TAG`, `$DAGMAR_STEP`, `$DAGMAR_ITEM`
+    /// or `$DAGMAR_SCHEDULED_TIME`. They are not part of the cache key, so a hit can return a result that was
     /// computed with another value.
     UnkeyedVariable = "E0221",
         fix: "Use a parameter instead, such as a map's `index_as`, or set `cache: false`.";

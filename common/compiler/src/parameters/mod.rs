@@ -9,7 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use dagmar_common::graph::{Parameter, ParameterKind};
+use dagmar_common::graph::{Parameter, ParameterKind, SCHEDULED_TIME_PARAMETER};
 use dagmar_common::parameter;
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
@@ -18,7 +18,7 @@ pub use self::given::GivenValue;
 pub(crate) use self::given::given_values;
 use crate::diagnostic::{DiagnosticCode, Diagnostics, Report, SourceLocation, sanitize};
 use crate::source::Source;
-use crate::spec::describe_kind;
+use crate::spec::{check_choice, describe_kind};
 use crate::suggest::did_you_mean;
 
 /// The declared parameters of a pipeline.
@@ -92,10 +92,17 @@ pub fn initial_values(
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
+    for Parameter { name, choices, .. } in parameters {
+        if let Some(message) = values.get(name.as_str()).and_then(|it| check_choice(choices, it)) {
+            let message =
+                format!("parameter {name} {message}{}", declared.describe_declaration(name));
+            report.error(DiagnosticCode::ParameterType, None, message);
+        }
+    }
     // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
     for parameter in parameters.iter().filter(|_| !had_errors && !inputs.allows_missing) {
-        if !values.contains_key(parameter.name.as_str()) {
+        if !parameter.is_bound && !values.contains_key(parameter.name.as_str()) {
             let name = &parameter.name;
             let message = format!(
                 "missing value for parameter {name}{}",
@@ -126,8 +133,10 @@ impl<'a> DeclarationIndex<'a> {
         self.positions.get(name).map(|position| &self.parameters[*position])
     }
 
+    /// The parameters of a partition have no type here, because its calendar reads them.
     fn kind_of(&self, name: &str) -> ParameterKind {
-        self.find(name).map_or(ParameterKind::Any, |parameter| parameter.kind)
+        let parameter = self.find(name).filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
+        parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
     fn is_converted(&self, name: &str) -> bool {
@@ -149,7 +158,7 @@ impl<'a> DeclarationIndex<'a> {
             report
                 .error(DiagnosticCode::ParameterArgument, None, message)
                 .help_if(suggestion.or(all));
-        } else if !names.is_empty() {
+        } else if self.parameters.iter().any(|it| !it.is_implicit && !parameter::is_hidden(&it.name)) {
             let message = format!("parameter {name} is not declared in the pipeline");
             report.warning(DiagnosticCode::UndeclaredParameter, None, message).help_if(suggestion);
         }

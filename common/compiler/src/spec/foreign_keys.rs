@@ -240,23 +240,24 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         "write `x-defaults: &defaults {retry: 3}`, and merge the anchor into each task with `<<`",
     ),
     entry(
-        "schedule_interval cron schedules timetable on trigger triggers",
+        "schedule schedule_interval cron schedules timetable trigger triggers",
         &[&PIPELINE],
-        "write `schedule: 0 6 * * *`",
+        "write `on: {schedule: 0 6 * * *}`",
     ),
-    entry("timezone", &[&PIPELINE], "write `schedule: {cron: 0 6 * * *, time_zone: Europe/Oslo}`"),
+    entry(
+        "timezone",
+        &[&PIPELINE],
+        "write `on: {schedule: {cron: 0 6 * * *, time_zone: Europe/Oslo}}`",
+    ),
     entry("timezone tz", &[&SCHEDULE], "write `time_zone: Europe/Oslo`"),
     entry(
-        "start_date catchup",
+        "start_date partitions partitions_def",
         &[&PIPELINE],
-        "remove it; a schedule starts when you register it with `dagmar schedule`, and does not \
-         backfill",
+        "write `partition: {day: {every: day, from: 2026-10-01}}`, and run past days with `dagmar \
+         backfill`",
     ),
-    entry(
-        "max_active_runs",
-        &[&PIPELINE],
-        "remove it; the runs of a schedule on a cluster overlap only with `dagmar schedule add \
-         --overlap`",
-    ),
+    entry("catchup", &[&PIPELINE], "write `on: {schedule: {cron: 0 6 * * *, catch_up: 7d}}`"),
+    entry("max_active_runs", &[&PIPELINE], "write `max_runs: 1`"),
+    entry("sla", &[&PIPELINE], "write `deadline: 4h`"),
     entry("tags", &[&PIPELINE], "tag a run with `dagmar run --tag TAG`"),
 ];

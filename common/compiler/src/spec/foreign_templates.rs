@@ -12,19 +12,18 @@ const TEMPLATE_BYTES_MAX: usize = 256;
 /// The maximum number of warnings for one command.
 const WARNINGS_MAX: usize = 8;
 
-/// Names of the scheduled time, each with a shell expression that gives the current time instead.
+/// Names of the logical time, each with its equivalent in a pipeline with daily partitions.
 const TIMES: &[(&str, &str)] = &[
-    ("ds next_ds", "$(date +%F)"),
-    ("ds_nodash next_ds_nodash", "$(date +%Y%m%d)"),
-    ("prev_ds yesterday_ds", "$(date -d yesterday +%F)"),
-    ("prev_ds_nodash yesterday_ds_nodash", "$(date -d yesterday +%Y%m%d)"),
-    ("tomorrow_ds macros.", "$(date -d '+1 day' +%F)"),
-    ("ts_nodash", "$(date +%Y%m%dT%H%M%S)"),
-    (
-        "ts logical_date execution_date data_interval_start data_interval_end \
-         workflow.scheduledTime workflow.creationTimestamp",
-        "$(date -Iseconds)",
-    ),
+    ("ds", "$day"),
+    ("ds_nodash", "$(date -d $day +%Y%m%d)"),
+    ("prev_ds yesterday_ds", "$(date -d \"$day -1 day\" +%F)"),
+    ("prev_ds_nodash yesterday_ds_nodash", "$(date -d \"$day -1 day\" +%Y%m%d)"),
+    ("next_ds tomorrow_ds macros.", "$(date -d \"$day +1 day\" +%F)"),
+    ("next_ds_nodash", "$(date -d \"$day +1 day\" +%Y%m%d)"),
+    ("ts_nodash", "$(date -d $day_start +%Y%m%dT%H%M%S)"),
+    ("ts logical_date execution_date data_interval_start", "$day_start"),
+    ("data_interval_end", "$day_end"),
+    ("workflow.scheduledTime workflow.creationTimestamp", "$DAGMAR_SCHEDULED_TIME"),
 ];
 
 /// Other names with their advice; the first match counts. A name that ends with a dot is a
@@ -131,11 +130,8 @@ fn is_sed_pattern(before: &str) -> bool {
 }
 
 fn time_advice(expression: &str) -> Option<String> {
-    let (_, now) = TIMES.iter().find(|(names, _)| strip_name(names, expression).is_some())?;
-    Some(format!(
-        "no variable holds the scheduled time; use the clock, as in `{now}`, or declare a \
-         parameter such as `day` and write `$day`"
-    ))
+    let (_, ours) = TIMES.iter().find(|(names, _)| strip_name(names, expression).is_some())?;
+    Some(format!("write `{ours}`; `partition: {{day: …}}` gives each run its date"))
 }
 
 fn value_advice(table: &[(&str, &str)], expression: &str) -> Option<String> {

@@ -24,19 +24,18 @@ mod result;
 mod retry_and_limits;
 pub(crate) mod returns;
 mod reuse;
-mod schedule;
 pub(crate) mod secrets;
+mod settings;
 mod step;
 mod unknown_keys;
 
 use dagmar_common::graph::{
-    CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
+    CacheDefaults, FailureAllowance, Graph, MapItems, PipelineSettings, SecretSource, StepArgument, Task,
     ValueConversion,
 };
 use dagmar_common::plugin::Plugin;
-use dagmar_common::schedule::Schedule;
 use dagmar_common::time::Span;
-pub(crate) use parameter::{ParameterSpec, accepts_input, describe_kind, parse_input, read_typed};
+pub(crate) use parameter::{ParameterSpec, accepts_input, check_choice, describe_kind, parse_input, read_typed};
 pub(crate) use pipeline::{read, report_empty};
 pub(crate) use result::ResultSpec;
 
@@ -50,7 +49,7 @@ pub(crate) struct PipelineSpec<'t> {
     pub description: String,
     pub parameters: Vec<ParameterSpec<'t>>,
     pub time_limit: Option<Span>,
-    pub schedule: Option<Schedule>,
+    pub settings: PipelineSettings,
     pub result: Option<ResultSpec>,
     pub root: SectionSpec<'t>,
 }

@@ -4,7 +4,7 @@ use dagmar_common::graph::ParameterKind;
 use dagmar_common::parameter;
 use dagmar_common::value::Value;
 
-use super::field_reader::{Field, Fields};
+use super::field_reader::{Field, Fields, describe_value};
 use super::{confusables, foreign_templates, key_tables};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
@@ -17,6 +17,7 @@ pub(crate) struct ParameterSpec<'t> {
     pub kind: ParameterKind,
     pub default: Option<Value>,
     pub description: String,
+    pub choices: Vec<Value>,
 }
 
 /// The names of types. The first name of each is used in messages; the others are accepted, too.
@@ -31,6 +32,8 @@ const KINDS: &[(&str, ParameterKind)] = &[
     ("text", ParameterKind::Text),
     ("string", ParameterKind::Text),
     ("str", ParameterKind::Text),
+    ("date", ParameterKind::Date),
+    ("datetime", ParameterKind::DateTime),
     ("list", ParameterKind::List),
     ("array", ParameterKind::List),
     ("object", ParameterKind::Object),
@@ -47,6 +50,8 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
         ParameterKind::Integer => "an integer",
         ParameterKind::Number => "a number",
         ParameterKind::Text => "a string",
+        ParameterKind::Date => "a date such as 2026-12-01",
+        ParameterKind::DateTime => "a time such as 2026-12-01T06:00:00Z",
         ParameterKind::List => "a list",
         ParameterKind::Object => "an object",
         ParameterKind::File => "the path of a file",
@@ -109,6 +114,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
                 kind: ParameterKind::of(&default),
                 default: Some(default),
                 description: String::new(),
+                choices: Vec::new(),
             }),
         });
     }
@@ -175,18 +181,44 @@ fn read_declaration<'t>(
         None if fields.has_misspelling_of("default") => return None,
         None => None,
     };
+    let choices = fields.get("choices").map_or(Some(Vec::new()), |it| read_choices(it, report))?;
     let kind = match (fields.get("type"), &default) {
         (Some(field), _) => read_kind(field, report)?,
         (None, Some((_, value))) => ParameterKind::of(value),
-        (None, None) => ParameterKind::Any,
+        (None, None) => {
+            let mut kinds = choices.iter().map(|(_, value)| ParameterKind::of(value));
+            kinds.next().filter(|first| kinds.all(|kind| kind == *first)).unwrap_or_default()
+        }
     };
+    let choices = choices.into_iter().map(|(yaml, value)| {
+        let typed = read_typed(kind, yaml, value).filter(|_| !kind.is_data());
+        if typed.is_none() {
+            let (name, expected, found) = (name.value, describe_kind(kind), describe_value(yaml));
+            let message = if kind.is_data() {
+                format!("a `{}` parameter cannot have `choices`", kind.as_str())
+            } else {
+                format!("the choices of parameter {name} must be {expected}, found {found}")
+            };
+            report.error(DiagnosticCode::ParameterType, yaml.span(), message);
+        }
+        typed
+    });
+    let choices: Vec<Value> = choices.collect::<Option<_>>()?;
     let default = match default {
         Some((field, value)) => {
             let typed = read_typed(kind, field.value, value);
             if typed.is_none() {
-                let (name, expected, found) = (name.value, describe_kind(kind), field.value.kind());
+                let is_time = matches!(kind, ParameterKind::Date | ParameterKind::DateTime);
+                let found =
+                    if is_time { describe_value(field.value) } else { field.value.kind().into() };
+                let (name, expected) = (name.value, describe_kind(kind));
                 let message =
                     format!("the default of parameter {name} must be {expected}, found {found}");
+                report.error(DiagnosticCode::ParameterType, field.span(), message);
+                return None;
+            }
+            if let Some(message) = typed.as_ref().and_then(|value| check_choice(&choices, value)) {
+                let message = format!("the default of parameter {} {message}", name.value);
                 report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
             }
@@ -200,7 +232,34 @@ fn read_declaration<'t>(
         kind,
         default,
         description: description.map_or_else(String::new, |text| text.value.to_owned()),
+        choices,
     })
+}
+
+fn read_choices<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Vec<(Yaml<'t>, Value)>> {
+    let list = field.list(report)?;
+    if list.is_empty() {
+        report.error(DiagnosticCode::Empty, field.key.span, "`choices` is empty");
+        return None;
+    }
+    list.iter().map(|yaml| Some((yaml, to_value(yaml, report)?))).collect()
+}
+
+/// The end of a message, if `choices` does not allow the value: `must be one of a, b, found "c"`.
+pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
+    let number = |value: &Value| value.raw_json().parse::<f64>().ok();
+    let is_integer = |value: &Value| ParameterKind::of(value) == ParameterKind::Integer;
+    // `1` and `1.0` are the same choice. Two integers are compared exactly.
+    let is_same = |choice: &Value| {
+        let may_differ_in_form = !(is_integer(choice) && is_integer(value));
+        choice == value
+            || may_differ_in_form && number(choice).is_some() && number(choice) == number(value)
+    };
+    if choices.is_empty() || choices.iter().any(is_same) {
+        return None;
+    }
+    let all: Vec<String> = choices.iter().map(|choice| sanitize(&choice.unquoted())).collect();
+    Some(format!("must be one of {}, found {}", all.join(", "), sanitize(value.raw_json())))
 }
 
 pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ParameterKind> {
@@ -211,7 +270,7 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     let message = format!("unknown parameter type `{}`", sanitize(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
     let all =
-        "expected one of: any, boolean, integer, number, text, list, object, file, dir".to_owned();
+        "expected one of: any, boolean, integer, number, text, date, datetime, list, object, file, dir".to_owned();
     report.error(DiagnosticCode::Declaration, word.span, message).help(help.unwrap_or(all));
     None
 }

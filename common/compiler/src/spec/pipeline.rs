@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};
 use super::{
-    PipelineSpec, SectionSpec, confusables, key_tables, parameter, result, schedule, secrets, step,
+    PipelineSpec, SectionSpec, confusables, key_tables, parameter, result, secrets, settings, step,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
@@ -82,7 +82,7 @@ fn read_pipeline<'t>(
     let limit = fields.either("time_limit", "max_time", report);
     let time_limit = limit.and_then(|field| field.duration(report));
     let parameters = parameters.map(|field| parameter::read(field, report)).unwrap_or_default();
-    let schedule = fields.get("schedule").and_then(|field| schedule::read(field, report));
+    let settings = settings::read(fields, &name, &parameters, report);
     let result = fields.get("result").and_then(|field| result::read(field, report));
     let sections = fields.get("sections").and_then(|field| field.map(report));
     let defaults = if is_magnus {
@@ -102,7 +102,7 @@ fn read_pipeline<'t>(
     let defaults =
         Defaults { sections, secrets, caching, ..defaults }.with_overrides(fields, report);
     let root = read_section(span, fields, &defaults, report)?;
-    Some(PipelineSpec { name, description, parameters, time_limit, schedule, result, root })
+    Some(PipelineSpec { name, description, parameters, time_limit, settings, result, root })
 }
 
 /// Reads a section. A missing `steps` is reported at `span`.

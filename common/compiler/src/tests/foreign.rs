@@ -24,7 +24,7 @@ fn pipeline_with(table: &Keys, entry: &str, replaces: Option<&str>) -> String {
         }
         "retry" | "catalog" => (in_task(&format!("{}:", table.id)), &[]),
         "backoff" => (in_task("retry:\n      backoff:"), &["first: 1s"]),
-        "schedule" => (format!("{STEPS}\nschedule:\n"), &["cron: 0 6 * * *"]),
+        "schedule" => (format!("{STEPS}\non:\n  schedule:\n"), &["cron: 0 6 * * *"]),
         other => panic!("no example of the table {other}"),
     };
     let indent = if before.is_empty() { "" } else { "        " };
@@ -145,15 +145,14 @@ fn templates_of_other_tools_get_a_warning() {
     assert_eq!(
         template_warnings("./load {{ ds }} logs/{{ ds }}"),
         [
-            "5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (no variable holds \
-          the scheduled time; use the clock, as in `$(date +%F)`, or declare a parameter such as \
-          `day` and write `$day`)"
+            "5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (write `$day`; \
+             `partition: {day: …}` gives each run its date)"
         ]
     );
     for (script, advice) in [
-        ("ls logs/{{ds_nodash}}", "`$(date +%Y%m%d)`"),
-        ("cut -f'1' {{ logical_date | ds }}", "`$(date -Iseconds)`"),
-        ("echo {{ macros.ds_add(ds, 7) }}", "no variable holds the scheduled time"),
+        ("ls logs/{{ds_nodash}}", "`$(date -d $day +%Y%m%d)`"),
+        ("cut -f'1' {{ logical_date | ds }}", "`$day_start`"),
+        ("echo {{ macros.ds_add(ds, 7) }}", "$day +1 day"),
         ("echo {{ params.city }}", "write `$city`"),
         ("echo {{ dag_run.conf['city'] }}", "write `$city`"),
         ("echo {{ run_id }}", "`$DAGMAR_RUN`"),

@@ -13,6 +13,7 @@ mod python_values;
 mod random;
 mod references;
 mod rendering;
+mod settings;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 

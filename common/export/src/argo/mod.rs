@@ -36,6 +36,10 @@ impl Exporter for ArgoSettings {
         })
     }
 
+    fn manages_runs(&self) -> bool {
+        true
+    }
+
     /// All finalizers share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
@@ -59,7 +63,7 @@ impl Exporter for ArgoSettings {
 
 /// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule.
 fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
-    let ExportRequest { graph, schedule, .. } = request;
+    let graph = request.graph;
     let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
     // A failed step must not end the workflow before the finalizers; the exit handler reports
@@ -93,7 +97,12 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     spec["templates"] = writer.templates.into();
     let name = argo.name.clone().unwrap_or_else(|| dns_label(request.name));
     let mut metadata = argo.metadata.clone();
-    let (kind, spec) = match schedule {
+    if graph.settings.max_runs.is_some() {
+        // A mutex queues the other runs, whereas `concurrencyPolicy` would drop them.
+        spec["synchronization"] = json!({ "mutexes": [{ "name": format!("dagmar-runs-{name}") }] });
+    }
+    // The compiler has validated the schedule.
+    let (kind, spec) = match graph.settings.schedule().ok().flatten() {
         None => {
             metadata.insert("generateName".to_owned(), format!("{name}-").into());
             ("Workflow", spec)
@@ -149,7 +158,13 @@ impl Writer<'_> {
 
     /// The parameters that a user can give when the workflow is submitted.
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        self.graph.parameters.iter().filter(|parameter| self.argo.is_input(parameter))
+        // Pods derive their logical time from the scheduled time, or else from the partition's key.
+        let settings = &self.graph.settings;
+        let partition = settings.partition.as_ref().filter(|_| settings.triggers.schedule.is_none());
+        self.graph.parameters.iter().filter(move |parameter| {
+            let is_key = partition.is_some_and(|it| it.name == parameter.name);
+            (is_key || !parameter.is_bound) && self.argo.is_input(parameter)
+        })
     }
 
     fn arguments(&self) -> Vec<Json> {

@@ -148,6 +148,9 @@ impl Writer<'_> {
         let secrets = secrets.filter(|name| !PUBLIC_VARIABLES.contains(name));
         args.extend(secrets.flat_map(|name| ["--masked", name]));
         args.extend(["--message", MESSAGE_FILE]);
+        if self.graph.settings.triggers.schedule.is_some() {
+            args.extend(["--scheduled-time", "{{workflow.scheduledTime}}"]);
+        }
         if has_step {
             args.extend(["--", "{{inputs.parameters.step}}"]);
         } else if self.graph.time_limit.is_some() {

@@ -25,9 +25,9 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let graph = compiled.graph.expect("a valid pipeline");
     let encoded = dagmar_common::graph::encode(&graph);
     assert!(dagmar_common::graph::decode(&encoded).is_ok(), "the graph must decode in the pods");
-    let (graph, schedule, plan) = (&graph, compiled.schedule.as_ref(), Digest([7; 32]));
+    let (graph, plan) = (&graph, Digest([7; 32]));
     let argo = exporter(configuration.export_target().expect("an export target"));
-    argo.export(ExportRequest { graph, schedule, name: "p.yaml", store: "s3://runs", plan })
+    argo.export(ExportRequest { graph, name: "p.yaml", store: "s3://runs", plan })
 }
 
 /// The tasks of the first section, with what they wait for.
@@ -110,9 +110,36 @@ fn a_step_selects_an_override() {
 }
 
 #[test]
+fn a_partition_comes_from_the_scheduled_time_or_from_an_input() {
+    let daily = "partition: {day: {every: day, from: 2026-10-01}}\nsteps: {a: {command: x}}";
+    let inputs = &exported(daily, "")["spec"]["arguments"]["parameters"];
+    assert_eq!((&inputs[0]["name"], &inputs[1]), (&json!("day"), &Json::Null));
+    let workflow = exported(&format!("on: {{schedule: '@daily'}}\nmax_runs: 1\n{daily}"), "");
+    let spec = &workflow["spec"]["workflowSpec"];
+    assert_eq!(spec["arguments"]["parameters"], json!([]));
+    assert_eq!(spec["synchronization"]["mutexes"][0]["name"], "dagmar-runs-p");
+    assert!(spec.to_string().contains(r#""--scheduled-time","{{workflow.scheduledTime}}""#));
+}
+
+#[test]
+fn settings_that_need_a_coordinator_are_refused_with_their_lines() {
+    let text = "steps: {a: {command: x}}
+on:
+  schedule: {cron: '@daily', catch_up: 1d}
+  success: b
+  objects: s3://in/
+max_runs: 2
+deadline: 1h
+notify: [{on: failure, to: team}]";
+    let refused = export_text(text, "").expect_err("Argo has none of these");
+    let lines = refused.iter().filter_map(|it| Some(it.element.location("p.yaml", text)?.line));
+    assert_eq!(Vec::from_iter(lines), [3, 4, 5, 6, 7, 8]);
+}
+
+#[test]
 fn options_are_written_where_argo_reads_them() {
     let options = "namespace: team, service_account_name: runner, node_selector: {disk: fast}";
-    let schedule = "schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}";
+    let schedule = "on: {schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}}";
     let workflow = exported(&format!("{schedule}\nsteps: {{a: {{command: x}}}}"), options);
     assert_eq!(workflow["kind"], "CronWorkflow");
     assert_eq!(workflow["metadata"]["namespace"], "team");
@@ -164,7 +191,7 @@ fn sunday_is_zero_for_argo() {
     for (weekdays, expected) in
         [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "0,2,3,5"), ("1-5", "1-5")]
     {
-        let steps = format!("schedule: 7 6 * * {weekdays}\nsteps: {{a: {{command: x}}}}");
+        let steps = format!("on:\n  schedule: 7 6 * * {weekdays}\nsteps: {{a: {{command: x}}}}");
         assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {expected}"));
     }
 }

@@ -25,7 +25,7 @@ fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<U
     let graph = compile("p.yaml", steps).graph.expect("a valid pipeline");
     let engine = configuration.export_target().expect("an export target");
     let plan = Digest([7; 32]);
-    exporter(engine).export(ExportRequest { graph: &graph, schedule: None, name: "p", store, plan })
+    exporter(engine).export(ExportRequest { graph: &graph, name: "p", store, plan })
 }
 
 #[test]
@@ -135,5 +135,17 @@ fn matrices_batches_and_allowed_failures_are_exported() {
     let plain = map("iterate_as: x").expect("Step Functions supports the pipeline");
     for keys in ["batch: 2, iterate_as: x", "allow_failures: 1"] {
         assert_eq!(map(keys).as_ref(), Ok(&plain), "{keys}");
+    }
+}
+
+#[test]
+fn logical_time_and_run_limits_are_refused() {
+    for (keys, name) in [
+        ("partition: {day: {every: day, from: 2026-10-01}}", "partition"),
+        ("max_runs: 1", "max_runs"),
+        ("on: {schedule: '@daily'}\nparameters: {scheduled_time: {type: text}}", "scheduled_time"),
+    ] {
+        let refused = machine(&format!("{keys}\nsteps: {{a: {{command: x}}}}")).expect_err(keys);
+        assert_eq!(Vec::from_iter(refused.iter().map(|it| it.element.name())), [name]);
     }
 }

@@ -54,6 +54,7 @@ impl SubmissionBuilder<'_> {
             if reference == "@latest" { self.latest_full_run(&source.file)? } else { None };
         let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
         let run_log = self.service.run_log(&run)?;
+        source.scheduled_time = run_log.record.context.scheduled_time;
         source.data_paths.clone_from(&run_log.record.context.data_paths);
         let inputs = StepInputs::recorded(run_log, path, attempt)?;
         let is_recorded = |variable: &str| {

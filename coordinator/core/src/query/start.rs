@@ -60,6 +60,7 @@ impl State {
                 run_id: run.id.clone(),
                 origin: context.export_time.unwrap_or(run.submitted),
                 tag: run.tag.clone(),
+                scheduled_time: context.scheduled_time,
                 path,
                 node: no,
                 attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,

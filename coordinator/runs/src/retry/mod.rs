@@ -114,6 +114,7 @@ impl NextGeneration {
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
+        check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
         let (recorded, mut graph) =
@@ -157,6 +158,19 @@ impl NextGeneration {
     }
 }
 
+/// The results that a retry keeps were computed for the run's partition.
+fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Error> {
+    let Some(partition) = &record.context.partition else { return Ok(()) };
+    if next.partition.as_ref().is_some_and(|next| next.key == partition.key) {
+        return Ok(());
+    }
+    let (run, key) = (&record.run_id, &partition.key);
+    let message = format!("{run} is for {key}, and a retry cannot change its partition");
+    Err(Error::new(Code::Usage, message)
+        .with_help(format!("dagmar run --from {run} -p NAME=VALUE    runs another partition"))
+        .with_help(format!("dagmar retry {run} --original    retries the recorded pipeline")))
+}
+
 /// Sets what the next generation records about the earlier ones, whatever the client has sent.
 fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
@@ -165,6 +179,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
         if is_first { Some(record.submitted_at) } else { last.first_submit_time };
     next.first_submitter = last.owner().cloned();
     next.deployment.clone_from(&last.deployment);
+    next.scheduled_time = last.scheduled_time;
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;
     code_snapshots::inherit(next, record);

@@ -72,9 +72,6 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/RetryRun               ..soa..
 /dagmar.v1.RunService/SubmitRun              ..soa..
 /dagmar.v1.RunService/WatchRun               .vsoa..
-/dagmar.v1.ScheduleService/ListSchedules     .vsoa..
-/dagmar.v1.ScheduleService/RemoveSchedule    ..soa..
-/dagmar.v1.ScheduleService/SetSchedule       ..soa..
 /dagmar.v1.WorkerAdminService/DrainWorker    ...oa..
 /dagmar.v1.WorkerAdminService/GetQueue       .vsoa..
 /dagmar.v1.WorkerAdminService/ListWorkers    .vsoa..

@@ -12,7 +12,7 @@ pub const STEP_TABLES: &[Keys] =
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
-    SECTION, PARAMETER, SCHEDULE, SECRETS, RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN,
+    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, OBJECTS, ALERT_RULE, SECRETS, RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN,
     PYTHON,
 ];
 
@@ -81,12 +81,39 @@ pub const PIPELINE: Keys = Keys {
         )
         .guide("guides/parameters"),
         key(
-            "schedule",
-            Either(&[Text, Mapping(&SCHEDULE)]),
-            "A cron expression that triggers runs, such as `0 6 * * MON-FRI`. It takes effect \
-             once you register it with `dagmar schedule`.",
+            "partition",
+            Named(&Mapping(&PARTITION)),
+            "Makes each run be for one hour, day, week or month. The one entry, such as `day`, \
+             declares the parameters `day`, `day_start` and `day_end`.",
         )
-        .guide("guides/schedules"),
+        .guide("guides/partitions"),
+        key(
+            "on",
+            Mapping(&TRIGGERS),
+            "The triggers that start runs once the pipeline is deployed with `dagmar deploy`.",
+        )
+        .guide("guides/triggers"),
+        key(
+            "max_runs",
+            PositiveInteger,
+            "The most runs of the deployed pipeline that are active at once. Further runs are \
+             queued.",
+        )
+        .default("no limit")
+        .guide("guides/triggers"),
+        key(
+            "deadline",
+            Duration,
+            "How long after its scheduled time, or else its start, an unfinished run is late. A \
+             late run causes an alert and continues; `time_limit` stops a run.",
+        )
+        .guide("guides/alerts"),
+        key(
+            "notify",
+            Either(&[List(&Mapping(&ALERT_RULE)), Mapping(&ALERT_RULE)]),
+            "The events that cause alerts, and the notifiers that receive them.",
+        )
+        .guide("guides/alerts"),
         key(
             "time_limit",
             Duration,
@@ -769,7 +796,8 @@ pub const PARAMETER: Keys = Keys {
             "type",
             Text,
             "The type against which values are validated: `any`, `boolean`, `integer`, `number`, \
-             `text`, `list`, `object`, `file` or `dir`. `bool`, `int`, `float`, `string`, `str`, \
+             `text`, `date`, `datetime`, `list`, `object`, `file` or `dir`. `bool`, `int`, \
+             `float`, `string`, `str`, \
              `array` and `dict` are accepted too. A `file` or `dir` is given as a path or a bucket \
              URL, and steps get it as a read-only path.",
         )
@@ -779,6 +807,7 @@ pub const PARAMETER: Keys = Keys {
             Any,
             "The value to use if the run sets none. A parameter without a default is required.",
         ),
+        key("choices", List(&Any), "The only values that the parameter accepts."),
         key("description", Text, "A description of the parameter."),
     ],
     ..Keys::new(
@@ -787,6 +816,80 @@ pub const PARAMETER: Keys = Keys {
         "The declaration of an entry in `parameters`. A plain value is shorthand for `{default: \
          VALUE}`.",
     )
+};
+
+pub const PARTITION: Keys = Keys {
+    guide: Some("guides/partitions"),
+    own: &[
+        key(
+            "every",
+            OneOf(&["hour", "day", "week", "month"]),
+            "The length of a partition. Weeks start on Monday.",
+        )
+        .required(),
+        key("from", Text, "The start of the first partition, such as `2026-10-01`.").required(),
+        key("time_zone", Text, "The IANA time zone in which partitions start and end.")
+            .default("`UTC`"),
+    ],
+    ..Keys::new("partition", "Partition", "The entry of `partition`.")
+};
+
+pub const TRIGGERS: Keys = Keys {
+    guide: Some("guides/triggers"),
+    own: &[
+        key(
+            "schedule",
+            Either(&[Text, Mapping(&SCHEDULE)]),
+            "A cron expression, such as `0 6 * * MON-FRI`. Without a cluster, `dagmar schedule \
+             install` activates it.",
+        )
+        .guide("guides/schedules"),
+        key(
+            "success",
+            Either(&[Text, List(&Text)]),
+            "The deployed pipelines that must all succeed, for the same partition if both have one.",
+        ),
+        key(
+            "objects",
+            Either(&[Text, Mapping(&OBJECTS)]),
+            "A bucket prefix that is polled for new objects. Without `partition`, each object \
+             starts a run, which gets its URL in the parameter `object`.",
+        ),
+    ],
+    ..Keys::new(
+        "on",
+        "Triggers",
+        "The keys under `on`. With `partition`, a partition starts once all of them hold for it. \
+         Without it, each event starts one run.",
+    )
+};
+
+pub const OBJECTS: Keys = Keys {
+    guide: Some("guides/triggers"),
+    own: &[
+        key(
+            "prefix",
+            Text,
+            "An `s3://`, `gs://`, `az://` or `file://` URL. It can contain the name of the \
+             partition once, as in `s3://bucket/in/${day}/`.",
+        )
+        .required(),
+        key("every", Duration, "The time between polls, at least one second.").default("`1m`"),
+    ],
+    ..Keys::new("objects", "Object trigger", "The long form of `on.objects`.")
+};
+
+const ALERT_EVENT: ValueType =
+    OneOf(&["failure", "recovery", "late", "missed", "approval", "success"]);
+
+pub const ALERT_RULE: Keys = Keys {
+    guide: Some("guides/alerts"),
+    own: &[
+        key("on", Either(&[ALERT_EVENT, List(&ALERT_EVENT)]), "The events that cause an alert.")
+            .required(),
+        key("to", Text, "The name of the notifier that receives the alert.").required(),
+    ],
+    ..Keys::new("notify", "Alert rule", "An entry of `notify`.")
 };
 
 pub const SCHEDULE: Keys = Keys {
@@ -800,9 +903,16 @@ pub const SCHEDULE: Keys = Keys {
         )
         .required(),
         key("time_zone", Text, "An IANA time zone, such as `Europe/Oslo` or `UTC`.")
-            .default("the machine's"),
+            .default("that of `partition`, or else UTC on a cluster and the local one elsewhere"),
+        key(
+            "catch_up",
+            Duration,
+            "After an outage of the cluster, every missed time within this window gets its run.",
+        )
+        .default("only the latest missed time, if it is less than a day old")
+        .guide("guides/triggers"),
     ],
-    ..Keys::new("schedule", "Schedule", "The long form of `schedule`, with a time zone.")
+    ..Keys::new("schedule", "Schedule", "The long form of `on.schedule`.")
 };
 
 pub const SECRETS: Keys = Keys {

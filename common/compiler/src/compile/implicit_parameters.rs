@@ -1,0 +1,38 @@
+//! The parameters that `partition` and `on.objects` declare.
+
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind};
+use dagmar_common::partition::Period;
+use dagmar_common::value::Value;
+
+/// Adds those that the pipeline does not declare itself.
+pub(super) fn declare(graph: &mut Graph) {
+    let implicit = |name: String, kind, description: String| Parameter {
+        name,
+        kind,
+        description,
+        is_implicit: true,
+        ..Parameter::default()
+    };
+    let triggers = &graph.settings.triggers;
+    let mut parameters = Vec::new();
+    if let Some(partitioning) = &graph.settings.partition {
+        let [key, start, end] = partitioning.parameter_names();
+        let (period, time) = (partitioning.period.as_str(), ParameterKind::DateTime);
+        let kind = if partitioning.period == Period::Hour { time } else { ParameterKind::Date };
+        parameters.extend([
+            implicit(key, kind, format!("The {period} that the run is for.")),
+            implicit(start, time, format!("The start of the {period}.")),
+            implicit(end, time, format!("The start of the next {period}.")),
+        ]);
+    } else if triggers.objects.is_some() {
+        let description = "The URL of the object that started the run.".to_owned();
+        // A run that another trigger starts has no object.
+        let has_others = triggers.schedule.is_some() || !triggers.success.is_empty();
+        parameters.push(Parameter {
+            default: has_others.then(|| Value::text("")),
+            ..implicit(OBJECT_PARAMETER.to_owned(), ParameterKind::Text, description)
+        });
+    }
+    parameters.retain(|new| graph.parameters.iter().all(|declared| declared.name != new.name));
+    graph.parameters.append(&mut parameters);
+}

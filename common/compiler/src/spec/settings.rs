@@ -1,0 +1,351 @@
+//! The keys about a pipeline as a whole: `partition`, `on`, `max_runs`, `deadline` and `notify`.
+
+use dagmar_common::graph::{
+    AlertEvent, AlertRule, ObjectTrigger, PIPELINE_NAME_RULE, ParameterKind, Partitioning,
+    PipelineSettings, SCHEDULED_TIME_PARAMETER, SETTINGS_ENTRIES_MAX, ScheduleTrigger, Triggers,
+    is_pipeline_name,
+};
+use dagmar_common::parameter;
+use dagmar_common::partition::{Calendar, PartitionNo, Period};
+use dagmar_common::schedule::{self, CronExpression};
+use dagmar_common::template::is_reference_name;
+use dagmar_common::time::Span;
+
+use super::field_reader::{Field, Fields};
+use super::key_tables::{self, Keys};
+use super::{ParameterSpec, describe_kind};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::Spanned;
+use crate::suggest::did_you_mean;
+use crate::yaml::View;
+
+const KEYS: [&str; 5] = ["partition", "on", "max_runs", "deadline", "notify"];
+const OBJECT_SCHEMES: [&str; 4] = ["s3://", "gs://", "az://", "file:///"];
+const POLL_INTERVAL_DEFAULT: Span = Span::from_secs(60);
+const POLL_INTERVAL_MIN: Span = Span::from_secs(1);
+/// For a cron expression and a URL. It keeps the settings within the size that a graph allows.
+const TEXT_BYTES_MAX: usize = 1_024;
+const MAX_RUNS_MAX: u64 = 1_000_000;
+
+/// Reads the settings of the pipeline `name`, which declares `parameters`.
+pub(super) fn read(
+    fields: &Fields<'_>,
+    name: &str,
+    parameters: &[ParameterSpec<'_>],
+    report: &mut Report<'_>,
+) -> PipelineSettings {
+    if report.is_dynamic {
+        for field in KEYS.into_iter().filter_map(|key| fields.get(key)) {
+            let message = format!("a generated section cannot have `{}`", field.key.value);
+            let help = "move it to the pipeline file";
+            report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
+        }
+        return PipelineSettings::default();
+    }
+    // A file that also runs on its own is only a group of steps inside another pipeline.
+    if report.files.as_ref().is_some_and(|files| files.is_nested()) {
+        return PipelineSettings::default();
+    }
+    let partition = fields.get("partition");
+    let partition_name = partition.and_then(|field| field.value.as_map()?.iter().next());
+    let partition_name = partition_name.map(|(name, _)| name.value);
+    let triggers = fields.get("on").and_then(|on| triggers(on, name, partition_name, report));
+    let max_runs = fields.get("max_runs").and_then(|it| it.unsigned(1, MAX_RUNS_MAX, report));
+    let settings = PipelineSettings {
+        partition: partition.and_then(|field| partitioning(field, report)),
+        triggers: triggers.unwrap_or_default(),
+        max_runs: max_runs.map(|count| count as u32),
+        deadline: fields.get("deadline").and_then(|field| field.duration(report)),
+        notify: fields.get("notify").map(|field| alert_rules(field, report)).unwrap_or_default(),
+    };
+    for parameter in parameters.iter().filter(|it| settings.binds(it.name.value)) {
+        check_bound_parameter(parameter, report);
+    }
+    settings
+}
+
+/// A pipeline may declare a parameter that gets its value from logical time, if the value fits.
+fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>) {
+    use ParameterKind::{Any, Date, DateTime, Text};
+    let ParameterSpec { name, kind, default, choices, .. } = parameter;
+    let is_of_schedule = name.value == SCHEDULED_TIME_PARAMETER;
+    let fits = matches!(kind, Any | Text | DateTime) || *kind == Date && !is_of_schedule;
+    let conflict = if !fits {
+        format!("be {}", describe_kind(*kind))
+    } else if !choices.is_empty() {
+        "have `choices`".to_owned()
+    } else if default.is_some() && !is_of_schedule {
+        "have a default".to_owned()
+    } else {
+        return;
+    };
+    let (source, help) = if is_of_schedule {
+        ("on.schedule", "declare it as `{type: datetime}`")
+    } else {
+        ("partition", "remove the declaration; `partition` declares the parameter")
+    };
+    let message =
+        format!("parameter {} gets its value from `{source}`, so it cannot {conflict}", name.value);
+    report.error(DiagnosticCode::Declaration, name.span, message).help(help);
+}
+
+fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitioning> {
+    const EXAMPLE: &str = "for example, `partition: {day: {every: day, from: 2026-10-01}}`";
+    let entries = field.value.as_map().map(|map| map.iter().collect::<Vec<_>>());
+    let entry = match entries.as_deref() {
+        Some(&[(key, value)]) if value.as_map().is_some() => Field { key, value },
+        _ if matches!(field.value.view(), View::Invalid) => return None,
+        _ => {
+            let message = "`partition` must map one parameter name to its `every` and `from`";
+            report.error(DiagnosticCode::Partition, field.span(), message).help(EXAMPLE);
+            return None;
+        }
+    };
+    let fields = Fields::read(entry.map(report)?, key_tables::PARTITION, "a partition", report);
+    let period = required(entry, &fields, "every", EXAMPLE, report)
+        .and_then(|every| keyword(every, &Period::ALL, Period::as_str, report));
+    let from = required(entry, &fields, "from", EXAMPLE, report).and_then(|it| it.text(report));
+    let zone = fields.get("time_zone").map_or(Some("UTC".to_owned()), |it| time_zone(it, report));
+    let name = entry.key.value;
+    let mut partitioning = Partitioning {
+        name: name.to_owned(),
+        period: period?,
+        first: PartitionNo(0),
+        time_zone: zone?,
+    };
+    let is_usable = |name: &String| {
+        parameter::is_name(name) && !parameter::is_hidden(name) && !parameter::is_reserved(name)
+    };
+    if !is_reference_name(name)
+        || name == SCHEDULED_TIME_PARAMETER
+        || !partitioning.parameter_names().iter().all(is_usable)
+    {
+        let message = format!("`{}` cannot be the name of a partition", sanitize(name));
+        let help = "steps get it as a variable, so use a name such as `day`";
+        report.error(DiagnosticCode::Partition, entry.key.span, message).help(help);
+        return None;
+    }
+    partitioning.first = first_partition(&Calendar::new(&partitioning).ok()?, from?, report)?;
+    Some(partitioning)
+}
+
+fn first_partition(
+    calendar: &Calendar<'_>,
+    from: Spanned<&str>,
+    report: &mut Report<'_>,
+) -> Option<PartitionNo> {
+    if let Ok(number) = calendar.parse(from.value) {
+        return Some(number);
+    }
+    let (text, period) = (sanitize(from.value), calendar.partitioning().period.as_str());
+    let (message, help) = match calendar.parse_range(from.value) {
+        Ok(range) => (
+            format!("`{text}` is not the start of its {period}"),
+            format!("write `from: {}`", calendar.key(*range.start())),
+        ),
+        Err(_) => (
+            format!("`from` must be a date or a time since 1970, found `{text}`"),
+            "for example, `from: 2026-06-01`".to_owned(),
+        ),
+    };
+    report.error(DiagnosticCode::Partition, from.span, message).help(help);
+    None
+}
+
+fn triggers(
+    on: Field<'_>,
+    pipeline: &str,
+    partition: Option<&str>,
+    report: &mut Report<'_>,
+) -> Option<Triggers> {
+    let Some(map) = on.value.as_map() else {
+        return on.reject("a mapping with `schedule`, `success` or `objects`", report);
+    };
+    let fields = Fields::read(map, key_tables::TRIGGERS, "`on`", report);
+    let success = fields.get("success").map(|field| upstream(field, pipeline, report));
+    Some(Triggers {
+        schedule: fields.get("schedule").and_then(|field| schedule_trigger(field, report)),
+        success: success.unwrap_or_default(),
+        objects: fields.get("objects").and_then(|field| object_trigger(field, partition, report)),
+    })
+}
+
+fn schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<ScheduleTrigger> {
+    const EXAMPLE: &str = "for example, `0 6 * * MON-FRI` runs at 06:00 on weekdays";
+    let (cron, fields) = short_or_long(field, key_tables::SCHEDULE, "cron", EXAMPLE, report);
+    let option = |key| fields?.get(key);
+    let time_zone = option("time_zone").and_then(|field| time_zone(field, report));
+    let catch_up = option("catch_up").and_then(|field| field.duration(report));
+    let cron = cron?;
+    if let Err(error) = cron.value.parse::<CronExpression>() {
+        report.error(DiagnosticCode::Schedule, cron.span, error.to_string()).help(EXAMPLE);
+        return None;
+    }
+    let cron = cron.value.split_whitespace().collect::<Vec<_>>().join(" ");
+    Some(ScheduleTrigger { cron, time_zone, catch_up })
+}
+
+fn upstream(field: Field<'_>, pipeline: &str, report: &mut Report<'_>) -> Vec<String> {
+    let mut names = Vec::new();
+    for item in one_or_more(field, report) {
+        let Some(name) = checked_name(item, "pipeline", report) else { continue };
+        if name == pipeline {
+            let message = format!("pipeline `{name}` cannot be triggered by its own success");
+            let help = "name the pipelines that must succeed before this one starts";
+            report.error(DiagnosticCode::Trigger, item.span(), message).help(help);
+        }
+        names.push(name);
+    }
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn object_trigger(
+    field: Field<'_>,
+    partition: Option<&str>,
+    report: &mut Report<'_>,
+) -> Option<ObjectTrigger> {
+    const EXAMPLE: &str = "for example, `s3://bucket/incoming/` or `file:///srv/incoming/`";
+    let (url, fields) = short_or_long(field, key_tables::OBJECTS, "prefix", EXAMPLE, report);
+    let every = fields.and_then(|fields| fields.get("every"));
+    let poll_interval = every.and_then(|it| it.duration(report)).unwrap_or(POLL_INTERVAL_DEFAULT);
+    if let Some(every) = every.filter(|_| poll_interval < POLL_INTERVAL_MIN) {
+        report.error(DiagnosticCode::Duration, every.span(), "`every` must be at least 1s");
+    }
+    let url = url?;
+    let path = OBJECT_SCHEMES.iter().find_map(|scheme| url.value.strip_prefix(scheme));
+    if path.is_none_or(|path| path.is_empty() || path.starts_with('/')) {
+        let message = format!(
+            "`{}` is not an `s3://`, `gs://`, `az://` or `file:///` URL",
+            sanitize(url.value)
+        );
+        report.error(DiagnosticCode::Trigger, url.span, message).help(EXAMPLE);
+        return None;
+    }
+    let placeholder = partition.map(|name| format!("${{{name}}}"));
+    let rest = placeholder.as_ref().map(|placeholder| url.value.replacen(placeholder, "", 1));
+    if rest.as_deref().unwrap_or(url.value).contains("${") {
+        let (message, help) = match placeholder {
+            Some(it) => (format!("the prefix can only contain `{it}`, and only once"), None),
+            None => (
+                "the prefix can only have a placeholder if the pipeline has a `partition`".into(),
+                Some("remove it; each run gets the URL of its object as `$object`".to_owned()),
+            ),
+        };
+        report.error(DiagnosticCode::Trigger, url.span, message).help_if(help);
+        return None;
+    }
+    Some(ObjectTrigger { url: url.value.to_owned(), poll_interval })
+}
+
+fn alert_rules(field: Field<'_>, report: &mut Report<'_>) -> Vec<AlertRule> {
+    one_or_more(field, report).into_iter().filter_map(|item| alert_rule(item, report)).collect()
+}
+
+fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
+    const EXAMPLE: &str = "for example, `notify: [{on: [failure, late], to: team-slack}]`";
+    let Some(map) = field.value.as_map() else {
+        return field.reject("a list of mappings with `on` and `to`", report);
+    };
+    let fields = Fields::read(map, key_tables::ALERT_RULE, "an entry of `notify`", report);
+    let notifier = required(field, &fields, "to", EXAMPLE, report)
+        .and_then(|to| checked_name(to, "notifier", report));
+    let events = one_or_more(required(field, &fields, "on", EXAMPLE, report)?, report).into_iter();
+    let events = events.filter_map(|it| keyword(it, &AlertEvent::ALL, AlertEvent::as_str, report));
+    let mut events: Vec<AlertEvent> = events.collect();
+    events.sort();
+    events.dedup();
+    Some(AlertRule { events, notifier: notifier? })
+}
+
+/// Reads a text, or a mapping that has the text under `key`.
+fn short_or_long<'t>(
+    field: Field<'t>,
+    keys: Keys,
+    key: &str,
+    example: &str,
+    report: &mut Report<'_>,
+) -> (Option<Spanned<&'t str>>, Option<Fields<'t>>) {
+    let owner = format!("`{}`", field.key.value);
+    let fields = field.value.as_map().map(|map| Fields::read(map, keys, &owner, report));
+    let main = fields.map_or(Some(field), |it| required(field, &it, key, example, report));
+    let text = main.and_then(|main| main.text(report));
+    if let Some(text) = text.filter(|text| text.value.len() > TEXT_BYTES_MAX) {
+        let message = format!("`{key}` must be at most {TEXT_BYTES_MAX} bytes");
+        report.error(DiagnosticCode::TooLarge, text.span, message);
+        return (None, fields);
+    }
+    (text, fields)
+}
+
+fn required<'t>(
+    owner: Field<'t>,
+    fields: &Fields<'t>,
+    key: &str,
+    example: &str,
+    report: &mut Report<'_>,
+) -> Option<Field<'t>> {
+    let field = fields.get(key);
+    if field.is_none() && !fields.has_misspelling_of(key) {
+        let message = format!("`{}` is missing `{key}`", sanitize(owner.key.value));
+        report.error(DiagnosticCode::MissingKey, owner.span(), message).help(example);
+    }
+    field
+}
+
+/// The items of a list, or the value itself.
+fn one_or_more<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
+    let View::List(list) = field.value.view() else { return vec![field] };
+    let items: Vec<_> = list.iter().map(|value| Field { key: field.key, value }).collect();
+    let key = field.key.value;
+    if items.is_empty() {
+        report.error(DiagnosticCode::Empty, field.key.span, format!("`{key}` is empty"));
+    } else if items.len() > SETTINGS_ENTRIES_MAX {
+        let message = format!("`{key}` must have at most {SETTINGS_ENTRIES_MAX} entries");
+        report.error(DiagnosticCode::TooLarge, field.key.span, message);
+    }
+    items
+}
+
+fn keyword<T: Copy>(
+    field: Field<'_>,
+    all: &[T],
+    word_of: fn(T) -> &'static str,
+    report: &mut Report<'_>,
+) -> Option<T> {
+    let text = field.text(report)?;
+    let found = all.iter().copied().find(|it| word_of(*it) == text.value);
+    if found.is_none() {
+        let words: Vec<&str> = all.iter().copied().map(word_of).collect();
+        let (key, found) = (field.key.value, sanitize(text.value));
+        let message = format!("`{key}` must be one of {}, found `{found}`", words.join(", "));
+        let help = did_you_mean(text.value, words.iter().copied());
+        report.error(DiagnosticCode::WrongType, text.span, message).help_if(help);
+    }
+    found
+}
+
+/// The name of a pipeline or a notifier.
+fn checked_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option<String> {
+    let name = field.text(report)?;
+    if !is_pipeline_name(name.value) {
+        let message = format!("invalid {what} name `{}`", sanitize(name.value));
+        report.error(DiagnosticCode::Trigger, name.span, message).help(PIPELINE_NAME_RULE);
+        return None;
+    }
+    Some(name.value.to_owned())
+}
+
+fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+    let text = field.text(report)?;
+    // The canonical name, because systemd is case-sensitive.
+    let zone = schedule::time_zone(text.value).ok();
+    let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
+    if name.is_none() {
+        let message = format!("unknown time zone `{}`", sanitize(text.value));
+        let help = "use an IANA name such as `Europe/Oslo` or `UTC`";
+        report.error(DiagnosticCode::Schedule, text.span, message).help(help);
+    }
+    name
+}
