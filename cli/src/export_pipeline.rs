@@ -57,7 +57,8 @@ pub fn export(
     let is_scheduled = decoded.settings.triggers.schedule.is_some();
     // Each run of the workflow has its own logical time, unless the user has chosen a partition.
     let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
-    let chosen = decoded.settings.partition.as_ref().filter(|_| is_chosen).map(|it| it.name.clone());
+    let chosen =
+        decoded.settings.partition.as_ref().filter(|_| is_chosen).map(|it| it.name.clone());
     if let Some(name) = chosen.as_ref().filter(|_| is_scheduled) {
         let message = format!("{name} cannot be set: each scheduled run has its own partition");
         return Err(Error::new(Code::Usage, message).into());

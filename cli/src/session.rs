@@ -172,12 +172,7 @@ impl Session {
         service: Arc<dyn RunService>,
         others: Arc<impl WorkerRegistry + UiBackend + 'static>,
     ) -> Self {
-        Session {
-            service,
-            workers: others.clone(),
-            ui: others,
-            ..self.clone()
-        }
+        Session { service, workers: others.clone(), ui: others, ..self.clone() }
     }
 
     /// Builds submissions for the service from the project's working tree.

@@ -104,7 +104,8 @@ fn install(
 fn ls(session: &Session) -> Result<(), Failure> {
     let schedules = schedules::list()?;
     if schedules.is_empty() {
-        session.hint("no schedules on this machine; create one with `dagmar schedule install FILE`");
+        session
+            .hint("no schedules on this machine; create one with `dagmar schedule install FILE`");
         return Ok(());
     }
     Ok(print_line(render::table(&schedules, clock::wall(), &session.out).join("\n"))?)

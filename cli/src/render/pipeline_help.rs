@@ -23,11 +23,13 @@ pub fn lines(
     lines.push(format!("Usage: dagmar run {file} [OPTIONS]"));
     let parameters: Vec<&Parameter> =
         graph.parameters.iter().filter(|parameter| !is_hidden(&parameter.name)).collect();
-    let rows: Vec<_> = parameters.iter().map(|parameter| row(parameter, graph, signature)).collect();
+    let rows: Vec<_> =
+        parameters.iter().map(|parameter| row(parameter, graph, signature)).collect();
     add_section(&mut lines, "Parameters:", &rows);
     add_section(&mut lines, "Options:", options);
 
-    let mut shown: Vec<_> = parameters.iter().filter(|it| it.default.is_none() && !it.is_bound).collect();
+    let mut shown: Vec<_> =
+        parameters.iter().filter(|it| it.default.is_none() && !it.is_bound).collect();
     if shown.is_empty() {
         shown.extend(parameters.first());
     }
@@ -50,9 +52,10 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
     let partitioning = graph.settings.partition.as_ref().filter(|it| it.name == parameter.name);
     let last = || Some(format!("the last complete {}", partitioning?.period.as_str()));
     let absent = if parameter.is_bound { "[set automatically]" } else { "[required]" };
-    let default = last().or(python.default).or_else(declared).map_or(absent.to_owned(), |default| {
-        format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
-    });
+    let default =
+        last().or(python.default).or_else(declared).map_or(absent.to_owned(), |default| {
+            format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
+        });
     let choices: Vec<String> = parameter.choices.iter().map(Value::unquoted).collect();
     let choices = (!choices.is_empty()).then(|| format!("[choices: {}]", choices.join(", ")));
     let notes = choices.as_deref().into_iter().chain([&*default]);

@@ -13,14 +13,14 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
-use dagmar_common::{logical_time, parameter};
 use dagmar_common::value::Value;
+use dagmar_common::{logical_time, parameter};
 use serde_json::{Map, Value as Json};
 
 use crate::parameters::given_values;
 use crate::{
-    Configuration, DiagnosticCode, Diagnostics, GivenValue, ParameterSources, compile_file_with, graph_file,
-    initial_values, read_configuration, read_file,
+    Configuration, DiagnosticCode, Diagnostics, GivenValue, ParameterSources, compile_file_with,
+    graph_file, initial_values, read_configuration, read_file,
 };
 
 /// A pipeline, with every source of its parameters and its configuration.
@@ -193,12 +193,15 @@ impl PipelineSource {
             let (key, names) = (&partitioning.name, partitioning.parameter_names());
             if let Some(name) = names.iter().find(|name| self.is_template && has_value(name)) {
                 let message = format!("{name} cannot be set here: each run has its own partition");
-                return Err(Error::new(Code::Usage, message)
-                    .with_help(format!("remove the value, and pass `-p {key}=…` to `dagmar run`")));
+                return Err(Error::new(Code::Usage, message).with_help(format!(
+                    "remove the value, and pass `-p {key}=…` to `dagmar run`"
+                )));
             }
             if let Some(name) = names[1..].iter().find(|name| is_argument(name)) {
                 let message = format!("{name} cannot be set, because it follows from {key}");
-                return Err(Error::new(Code::Usage, message).with_help(format!("pass `-p {key}=…`")));
+                return Err(
+                    Error::new(Code::Usage, message).with_help(format!("pass `-p {key}=…`"))
+                );
             }
             defaulted = (!has_value(key)).then_some(partitioning);
         }

@@ -6,7 +6,9 @@
 mod argo;
 mod step_functions;
 
-use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, PipelineSettings, Task};
+use dagmar_common::graph::{
+    Composite, Graph, NodeKind, Parameter, ParameterKind, PipelineSettings, Task,
+};
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::markers::has_markers;
 use dagmar_common::step_path::{format_frame_key, format_step_path};

@@ -78,7 +78,8 @@ pub fn compile_request(
 pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(), Error> {
     let Submission { graph, parameters, context, .. } = submission;
     // `apply` rejects a malformed graph with a better message.
-    let (Ok(settings), Ok(declared)) = (graph::decode_settings(graph), graph::decode_parameters(graph))
+    let (Ok(settings), Ok(declared)) =
+        (graph::decode_settings(graph), graph::decode_parameters(graph))
     else {
         return Ok(());
     };

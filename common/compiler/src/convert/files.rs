@@ -80,9 +80,7 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
     let mut conversion = Conversion { text: text.to_owned(), ..Conversion::default() };
     conversion.unresolved = notes(&before.diagnostics);
     if before.graph.is_some() {
-        let is_equivalent = |new: &str| {
-            compile(new).graph == before.graph
-        };
+        let is_equivalent = |new: &str| compile(new).graph == before.graph;
         conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {
             let text = "kept `dag:` because the file has other top-level keys".to_owned();

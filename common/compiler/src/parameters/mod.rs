@@ -135,7 +135,8 @@ impl<'a> DeclarationIndex<'a> {
 
     /// The parameters of a partition have no type here, because its calendar reads them.
     fn kind_of(&self, name: &str) -> ParameterKind {
-        let parameter = self.find(name).filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
+        let parameter =
+            self.find(name).filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
         parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
@@ -158,7 +159,11 @@ impl<'a> DeclarationIndex<'a> {
             report
                 .error(DiagnosticCode::ParameterArgument, None, message)
                 .help_if(suggestion.or(all));
-        } else if self.parameters.iter().any(|it| !it.is_implicit && !parameter::is_hidden(&it.name)) {
+        } else if self
+            .parameters
+            .iter()
+            .any(|it| !it.is_implicit && !parameter::is_hidden(&it.name))
+        {
             let message = format!("parameter {name} is not declared in the pipeline");
             report.warning(DiagnosticCode::UndeclaredParameter, None, message).help_if(suggestion);
         }

@@ -9,7 +9,8 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 /// Variables that differ between steps with the same cache key.
-const UNKEYED_VARIABLES: [&str; 5] = ["DAGMAR_RUN", "DAGMAR_TAG", "DAGMAR_STEP", "DAGMAR_ITEM", "DAGMAR_SCHEDULED_TIME"];
+const UNKEYED_VARIABLES: [&str; 5] =
+    ["DAGMAR_RUN", "DAGMAR_TAG", "DAGMAR_STEP", "DAGMAR_ITEM", "DAGMAR_SCHEDULED_TIME"];
 
 /// Overrides inherited settings with the keys of a file or a step.
 pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &mut Report<'_>) {

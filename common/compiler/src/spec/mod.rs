@@ -30,12 +30,14 @@ mod step;
 mod unknown_keys;
 
 use dagmar_common::graph::{
-    CacheDefaults, FailureAllowance, Graph, MapItems, PipelineSettings, SecretSource, StepArgument, Task,
-    ValueConversion,
+    CacheDefaults, FailureAllowance, Graph, MapItems, PipelineSettings, SecretSource, StepArgument,
+    Task, ValueConversion,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::time::Span;
-pub(crate) use parameter::{ParameterSpec, accepts_input, check_choice, describe_kind, parse_input, read_typed};
+pub(crate) use parameter::{
+    ParameterSpec, accepts_input, check_choice, describe_kind, parse_input, read_typed,
+};
 pub(crate) use pipeline::{read, report_empty};
 pub(crate) use result::ResultSpec;
 

@@ -144,10 +144,8 @@ fn template_warnings(script: &str) -> Vec<String> {
 fn templates_of_other_tools_get_a_warning() {
     assert_eq!(
         template_warnings("./load {{ ds }} logs/{{ ds }}"),
-        [
-            "5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (write `$day`; \
-             `partition: {day: …}` gives each run its date)"
-        ]
+        ["5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (write `$day`; \
+             `partition: {day: …}` gives each run its date)"]
     );
     for (script, advice) in [
         ("ls logs/{{ds_nodash}}", "`$(date -d $day +%Y%m%d)`"),

@@ -160,7 +160,8 @@ impl Writer<'_> {
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
         // Pods derive their logical time from the scheduled time, or else from the partition's key.
         let settings = &self.graph.settings;
-        let partition = settings.partition.as_ref().filter(|_| settings.triggers.schedule.is_none());
+        let partition =
+            settings.partition.as_ref().filter(|_| settings.triggers.schedule.is_none());
         self.graph.parameters.iter().filter(move |parameter| {
             let is_key = partition.is_some_and(|it| it.name == parameter.name);
             (is_key || !parameter.is_bound) && self.argo.is_input(parameter)

@@ -12,8 +12,8 @@ pub const STEP_TABLES: &[Keys] =
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
-    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, OBJECTS, ALERT_RULE, SECRETS, RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN,
-    PYTHON,
+    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, OBJECTS, ALERT_RULE, SECRETS, RETRY,
+    BACKOFF, RESOURCES, CACHE, CATALOG, RETURN, PYTHON,
 ];
 
 /// All tables of pipeline files, in the order of the reference.
