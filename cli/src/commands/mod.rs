@@ -154,7 +154,7 @@ pub enum Command {
     /// Run a deployed pipeline for a range of partitions
     Backfill(backfill::BackfillArguments),
 
-    /// Run pipelines on a schedule
+    /// Run pipelines on a schedule on this machine
     Schedule(schedule::ScheduleArguments),
 
     /// Start a development cluster on this machine
@@ -304,10 +304,9 @@ impl Command {
             }
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
-            Schedule(_) => CommandScope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
-            | Supervisor | Send(_) => CommandScope::None,
+            | Supervisor | Send(_) | Schedule(_) => CommandScope::None,
         }
     }
 

@@ -6,7 +6,6 @@ mod cluster;
 mod follow;
 mod pipelines;
 mod run_log;
-mod schedules;
 mod spool;
 mod upload;
 mod workers;

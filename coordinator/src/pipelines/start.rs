@@ -92,6 +92,8 @@ impl Pipelines {
             parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
         }
         context.explicit_parameters.extend(deployment.arguments.keys().cloned());
+        deployment.version = version.number;
+        context.deployment = Some(deployment);
         logical_time::bind(&graph, parameters, context, clock::wall())?;
         check_complete(&graph, parameters, &|_| false)?;
         if let Some((calendar, partition)) =
@@ -100,8 +102,6 @@ impl Pipelines {
             let key = calendar.short_key(PartitionNo(partition.number));
             *run = RunId::new(&format!("{name}-{key}"));
         }
-        deployment.version = version.number;
-        context.deployment = Some(deployment);
         Ok(submission)
     }
 
@@ -166,7 +166,7 @@ fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Resul
     known.retain(|name| !parameter::is_hidden(name));
     known.sort_unstable();
     known.dedup();
-    if graph.parameters.is_empty() || known.contains(&name) {
+    if graph.parameters.iter().all(|it| it.is_implicit) || known.contains(&name) {
         return Ok(());
     }
     Err(Error::new(Code::BadPipeline, format!("the pipeline has no parameter {}", sanitize(name)))
