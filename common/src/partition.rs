@@ -110,10 +110,11 @@ impl<'a> Calendar<'a> {
         key.unwrap_or_else(|| format!("#{}", number.0))
     }
 
-    /// The key in a form that suits a run id. A repeated hour has the same one twice.
+    /// The key in a form that suits a run id. A repeated hour ends in `b`.
     pub fn short_key(&self, number: PartitionNo) -> String {
-        let key = self.key(number);
-        key.split(':').next().unwrap_or_default().replace('#', "")
+        let short = |it| self.key(it).split(':').next().unwrap_or_default().replace('#', "");
+        let key = short(number);
+        if key == short(number.previous()) { key + "b" } else { key }
     }
 
     /// The start of a partition in RFC 3339, with the local offset.

@@ -16,6 +16,7 @@ mod bucket_inputs;
 mod containers;
 mod docs;
 mod examples;
+mod failover;
 mod fsync;
 mod full_disks;
 mod git;

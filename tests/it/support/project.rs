@@ -242,7 +242,7 @@ pub fn wait_until<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
 }
 
 #[track_caller]
-fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();
     loop {
         if let Some(value) = poll() {

@@ -140,6 +140,10 @@ impl Client {
             3 => {
                 let nth = env.random.below(live_runs);
                 let Some(run) = env.replication_checker.state.runs().nth(nth) else { return };
+                // The history that must be linearizable has only the runs of clients.
+                if env.event_checker.is_deployed(run.number()) {
+                    return;
+                }
                 let (run, failed) = (run.run_id().clone(), retryable_failures(&run));
                 let request = match failed.into_iter().next() {
                     Some(path) => Request::retry(self.next_request_id(), run, path),

@@ -6,6 +6,7 @@ use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::StopCause;
 
+use super::event_checker::EventChecker;
 use super::guarantee_checker::GuaranteeChecker;
 use super::network::{Endpoint, Network, NetworkMessage};
 use super::replication_checker::ReplicationChecker;
@@ -58,6 +59,7 @@ pub struct SimEnvironment {
     pub replication_checker: ReplicationChecker,
     pub guarantee_checker: GuaranteeChecker,
     pub lease_checker: LeaseChecker,
+    pub event_checker: EventChecker,
     pub history: linearizability::History,
     pub counters: SimCounters,
 }
@@ -76,6 +78,7 @@ impl SimEnvironment {
             replication_checker: ReplicationChecker::default(),
             guarantee_checker: GuaranteeChecker::default(),
             lease_checker: LeaseChecker::default(),
+            event_checker: EventChecker::default(),
             history: linearizability::History::default(),
             counters: SimCounters::default(),
         }

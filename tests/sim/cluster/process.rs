@@ -474,6 +474,7 @@ impl ReplicaProcess {
             env.counters.downlevel_entries +=
                 u64::from(is_old && env.levels[machine.index] == TEST_LEVEL);
             env.lease_checker.on_applied(&crate::lease_checker::Entry { batch: &batch, effects });
+            env.event_checker.on_applied(&batch, replies, effects);
             for effect in effects {
                 if let Effect::Start { worker, fence } = effect
                     && let Some(start) = self.member.state().start_message(*worker, *fence)

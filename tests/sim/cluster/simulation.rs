@@ -6,6 +6,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_member::StreamEvent;
 
 use super::clients::{Client, ResponseCounters};
+use super::deployments::DeployedWorkload;
 use super::environment::SimEnvironment;
 use super::faults::FaultProfile;
 use super::network::{Endpoint, InFlightMessage, NetworkMessage};
@@ -38,6 +39,8 @@ pub struct Simulation {
     pub response_counters: ResponseCounters,
     graphs: GraphPool,
     pub operator: Operator,
+    /// Only some simulations have deployed pipelines.
+    pub deployed: Option<DeployedWorkload>,
     pub fault_profile: FaultProfile,
     pub next_fault: BootTime,
     /// The time at which some simulations cut off all workers and clients.
@@ -88,6 +91,7 @@ impl Simulation {
             response_counters: ResponseCounters::default(),
             graphs: GraphPool::default(),
             operator: Operator::new(replicas),
+            deployed: None,
             fault_profile,
             next_fault: BootTime(0),
             site_outage_at: (seed % SITE_OUTAGE_ONE_IN == 4)
@@ -163,6 +167,9 @@ impl Simulation {
         }
         self.env.guarantee_checker.finish(&self.env.replication_checker.state);
         self.env.history.assert_linearizable();
+        if let Some(deployed) = &self.deployed {
+            self.env.event_checker.finish(deployed.final_time());
+        }
     }
 
     fn describe_pending_work(&self) -> String {
@@ -218,6 +225,9 @@ impl Simulation {
             self.workers.iter().flat_map(|machine| machine.worker.executor.exclusive_trials());
         self.env.lease_checker.check_exclusive(exclusive_processes);
         self.operator.step(&mut self.nodes, &mut self.env);
+        if let Some(deployed) = &mut self.deployed {
+            deployed.step(&mut self.nodes, now, self.faults_stopped);
+        }
         for client in &mut self.clients {
             client.step(&mut self.graphs, &mut self.env);
         }
@@ -233,6 +243,7 @@ impl Simulation {
         let wakes = wakes.chain(self.nodes.iter().map(|node| node.next_wake));
         let wakes = wakes.chain(self.workers.iter().map(|machine| machine.next_wake));
         let wakes = wakes.chain(self.clients.iter().map(Client::wakes_at));
+        let wakes = wakes.chain(self.deployed.as_ref().map(DeployedWorkload::wakes_at));
         wakes.fold(BootTime(u64::MAX), BootTime::min)
     }
 
@@ -347,6 +358,7 @@ impl Simulation {
         shadow.runs().next().is_none()
             && self.clients.iter().all(Client::is_done)
             && self.operator.is_idle()
+            && self.deployed.as_ref().is_none_or(|deployed| deployed.is_idle(self.env.now))
             && self.workers.iter().all(WorkerMachine::is_quiescent)
             && self
                 .nodes

@@ -151,9 +151,10 @@ impl State {
         let released = self.deployments.change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
-            Some(admitted)
+            let is_early = admitted.partition.is_some_and(|it| pipeline.will_schedule(it));
+            Some((admitted, is_early))
         });
-        let Some(admitted) = released.flatten() else { return };
+        let Some((admitted, is_early)) = released.flatten() else { return };
         if run.status != RunStatus::Succeeded || admitted.is_mocked {
             return;
         }
@@ -169,7 +170,9 @@ impl State {
                     pipeline.unassigned.push(UnassignedSuccess { id, upstream, run, time });
                 } else {
                     let event = TriggerEvent::Success { upstream, run };
-                    pipeline.on_event(event, admitted.partition, last_ticket);
+                    // A partition starts once, so it waits for the run that has all of its data.
+                    let partition = admitted.partition.filter(|_| !is_early);
+                    pipeline.on_event(event, partition, last_ticket);
                 }
             });
         }

@@ -185,9 +185,16 @@ impl DeployedPipeline {
         self.active.iter().filter(move |(_, run)| run.backfill == Some(id)).map(|(run, _)| *run)
     }
 
-    /// Whether runs or backfills depend on the numbering of the partitions.
+    /// Whether the schedule has yet to run this partition.
+    pub(crate) fn will_schedule(&self, partition: PartitionNo) -> bool {
+        self.settings.triggers.schedule.is_some()
+            && self.partitions.get(&partition).is_none_or(|row| !row.is_triggered)
+    }
+
+    /// Whether runs, events or backfills depend on the numbering of the partitions.
     pub(crate) fn is_busy(&self) -> bool {
         !(self.active.is_empty() && self.queued.is_empty() && self.due.is_empty())
+            || !self.unassigned.is_empty()
             || self.backfills.values().any(|backfill| !backfill.state.has_ended())
     }
 

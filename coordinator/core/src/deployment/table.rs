@@ -145,6 +145,10 @@ impl Deployments {
         Deployments { rows, index }
     }
 
+    pub(crate) fn is_index_consistent(&self) -> bool {
+        self.index == Deployments::from_rows(self.rows.clone()).index
+    }
+
     /// A copy without the indexes, for a snapshot.
     pub(crate) fn freeze(&self) -> Self {
         Deployments { rows: self.rows.clone(), index: DeploymentIndex::default() }

@@ -3,6 +3,9 @@
 
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
+use dagmar_common::graph::{
+    AlertEvent, AlertRule, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
+};
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
     WorkerId,
@@ -11,6 +14,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
+use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -21,6 +25,10 @@ use crate::State;
 use crate::command::{
     Command, CommandBatch, ImportRun, LogPosition, NodeDecision, Payload, RetryStep, StagedPart,
     SubmitRun, WorkerHello,
+};
+use crate::deployment::{
+    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion,
+    PipelineChange, PipelineVersion, ScheduleTick,
 };
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
@@ -45,6 +53,7 @@ fn batch_with_all_commands() -> CommandBatch {
     let ruleset = Ruleset { prefetch_window: Span(7), crash_limit: 9, ..Ruleset::baseline() };
     let mut commands = worker_commands();
     commands.extend(run_commands());
+    commands.extend(pipeline_changes().into_iter().map(|change| change.into_command("nightly")));
     commands.extend([
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
@@ -95,6 +104,88 @@ fn run_commands() -> Vec<Command> {
         commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, decision });
     }
     commands
+}
+
+fn all_pipeline_settings() -> PipelineSettings {
+    let (time_zone, first) = ("Europe/Oslo".to_owned(), PartitionNo(-3));
+    let schedule = ScheduleTrigger {
+        cron: "0 2 * * *".into(),
+        time_zone: Some(time_zone.clone()),
+        catch_up: Some(Span(7)),
+    };
+    PipelineSettings {
+        partition: Some(Partitioning { name: "day".into(), period: Period::Day, first, time_zone }),
+        triggers: Triggers {
+            schedule: Some(schedule),
+            success: vec!["ingest".into()],
+            objects: Some(ObjectTrigger { url: "s3://in/".into(), poll_interval: Span(8) }),
+        },
+        max_runs: Some(3),
+        deadline: Some(Span(9)),
+        notify: vec![AlertRule { events: AlertEvent::ALL.into(), notifier: "team".into() }],
+    }
+}
+
+fn pipeline_changes() -> Vec<PipelineChange> {
+    let (request, partition) = (RequestId(5), PartitionNo(20_000));
+    let activate = |version| {
+        PipelineChange::Activate(Activation {
+            request,
+            replaces: Some(1),
+            version,
+            description: "d".into(),
+            settings: all_pipeline_settings(),
+            children: vec!["report".into()],
+            next_time: Some(WALL),
+        })
+    };
+    let mut changes = vec![
+        activate(NewVersion::Deployed(PipelineVersion {
+            number: 2,
+            template: Digest([6; 32]),
+            period: Some(Period::Month),
+            created: WALL,
+            author: ("anna".into(), "admin".into()),
+            commit: "c0ffee".into(),
+            is_dirty: true,
+            project: "elt".into(),
+            file: "nightly.yaml".into(),
+        })),
+        activate(NewVersion::RolledBack(1)),
+        PipelineChange::Pause { by: Some("anna".into()) },
+        PipelineChange::Remove,
+        PipelineChange::Tick(ScheduleTick {
+            version: 2,
+            previous_next_time: Some(WallTime(1)),
+            times: vec![(WallTime(2), Some(partition))],
+            missed: Some(MissedTimes { first: WallTime(1), count: 4 }),
+            until: WallTime(3),
+            next_time: Some(WallTime(4)),
+        }),
+        PipelineChange::Assign { success: 7, partition },
+        PipelineChange::Abandon { ticket: 8 },
+    ];
+    for filter in [BackfillFilter::All, BackfillFilter::Missing, BackfillFilter::Failed] {
+        let plan = BackfillPlan {
+            version: 2,
+            first: partition,
+            last: partition.next(),
+            keys: ("a".into(), "b".into()),
+            filter,
+            steps: vec!["load".into()],
+            max_runs: 3,
+            author: "anna".into(),
+        };
+        changes.push(PipelineChange::CreateBackfill { request, plan });
+    }
+    let states = [
+        BackfillState::Running,
+        BackfillState::Paused,
+        BackfillState::Cancelled,
+        BackfillState::Finished,
+    ];
+    changes.extend(states.map(|state| PipelineChange::UpdateBackfill { id: 9, state }));
+    changes
 }
 
 fn worker_commands() -> Vec<Command> {

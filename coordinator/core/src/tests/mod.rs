@@ -7,6 +7,7 @@ pub mod builder;
 mod composites;
 mod conditions;
 mod crashes;
+mod deployments;
 mod exclusive;
 mod generated;
 mod graph_changes;

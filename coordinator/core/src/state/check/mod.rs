@@ -1,5 +1,6 @@
 //! The invariants of the whole state, for tests and the simulator.
 
+mod deployments;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ impl State {
         holds!(self.timers.is_order_consistent(), "the timer index differs from the rows");
         holds!(self.requests.is_consistent(), "a request is not found by its id");
         self.check_runs()?;
+        self.check_deployments()?;
         self.check_leases()?;
         for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             self.check_worker(number)

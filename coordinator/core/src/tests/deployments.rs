@@ -1,0 +1,656 @@
+//! Deployed pipelines: which events start runs, and when those runs are admitted.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::context::{ExecutorConfig, RunContext, TriggerKind};
+use dagmar_common::graph::{self, Graph, Partitioning, PipelineSettings, ScheduleTrigger};
+use dagmar_common::ids::{ClusterId, RequestId, RunId};
+use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::partition::{PartitionNo, Period};
+use dagmar_common::record::{RunStatus, Submission};
+use dagmar_common::time::{Span, WallTime};
+
+use super::builder::{graph, task};
+use super::harness::{Harness, snapshot};
+use crate::command::{Command, Payload, SubmitRun};
+use crate::deployment::{
+    Activation, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, DueRun, Launch,
+    MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
+};
+use crate::effect::{Refusal, Reply};
+use crate::{State, stored};
+
+const HARNESS_START: WallTime = WallTime(1_700_000_000_000_000);
+const NOTHING: [&str; 0] = [];
+const NOT_DUE: Reply = Reply::Refused(Refusal::Pipeline(PipelineRefusal::NotDue));
+/// The days of 2024 on which daylight saving starts and ends in Europe.
+const MARCH_31: i32 = 91;
+const OCTOBER_27: i32 = 301;
+
+/// A day of 2024, counted from January 1.
+fn day(number: i32) -> PartitionNo {
+    PartitionNo(19_722 + number)
+}
+
+fn utc(day_of_year: i32, hour: i64, minute: i64) -> WallTime {
+    WallTime(((i64::from(day(day_of_year).0) * 24 + hour) * 60 + minute) * 60_000_000)
+}
+
+#[derive(Clone, Default)]
+struct Settings(PipelineSettings);
+
+fn plain() -> Settings {
+    Settings::default()
+}
+
+fn daily() -> Settings {
+    plain().partition(Period::Day, "UTC")
+}
+
+impl Settings {
+    fn partition(mut self, period: Period, zone: &str) -> Self {
+        let (name, first) = (period.as_str().to_owned(), day(1));
+        self.0.partition = Some(Partitioning { name, period, first, time_zone: zone.into() });
+        self
+    }
+
+    fn schedule(mut self, cron: &str, catch_up: Option<&str>) -> Self {
+        let catch_up = catch_up.map(|text| Span::parse(text).expect("a duration"));
+        self.0.triggers.schedule =
+            Some(ScheduleTrigger { cron: cron.into(), time_zone: None, catch_up });
+        self
+    }
+
+    fn after(mut self, upstream: &[&str]) -> Self {
+        self.0.triggers.success = upstream.iter().map(|name| (*name).to_owned()).collect();
+        self
+    }
+
+    fn max_runs(mut self, limit: u32) -> Self {
+        self.0.max_runs = Some(limit);
+        self
+    }
+}
+
+/// The harness, with the parts of a leader that deploy and launch. It starts on January 10.
+struct Cluster {
+    harness: Harness,
+    graphs: BTreeMap<(String, u32), Graph>,
+    last_request: u128,
+    /// The context of the runs that are submitted next.
+    context: RunContext,
+}
+
+impl Cluster {
+    fn with(pipelines: &[(&str, Settings)]) -> Self {
+        Cluster::starting_at(utc(10, 0, 0), pipelines)
+    }
+
+    fn starting_at(time: WallTime, pipelines: &[(&str, Settings)]) -> Self {
+        let (harness, context) = (Harness::new(64), RunContext::default());
+        let mut cluster = Cluster { harness, graphs: BTreeMap::new(), last_request: 0, context };
+        cluster.set_time(time);
+        for (name, settings) in pipelines {
+            assert_eq!(cluster.deploy(name, settings.clone()), Reply::Created(1));
+        }
+        cluster
+    }
+
+    fn now(&self) -> WallTime {
+        HARNESS_START.plus(Span(self.harness.time))
+    }
+
+    fn set_time(&mut self, time: WallTime) {
+        self.harness.time = time.since(HARNESS_START).0;
+    }
+
+    fn request(&mut self) -> RequestId {
+        self.last_request += 1;
+        RequestId(self.last_request)
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        let reply = self.harness.apply(vec![command]).remove(0);
+        self.harness.settle();
+        reply
+    }
+
+    fn change(&mut self, name: &str, change: PipelineChange) -> Reply {
+        self.apply(change.into_command(name))
+    }
+
+    fn pipeline(&self, name: &str) -> &DeployedPipeline {
+        self.harness.state.deployments().get(name).expect("it is deployed")
+    }
+
+    fn activation(&mut self, name: &str, version: NewVersion, settings: Settings) -> Activation {
+        let schedule = settings.0.cluster_schedule().expect("it is valid");
+        Activation {
+            request: self.request(),
+            replaces: self.harness.state.deployments().get(name).map(|it| it.current),
+            version,
+            description: String::new(),
+            settings: settings.0,
+            children: Vec::new(),
+            next_time: schedule.and_then(|it| it.next_time(self.now())),
+        }
+    }
+
+    fn deploy(&mut self, name: &str, settings: Settings) -> Reply {
+        let mut graph = graph(&[task("work")]);
+        graph.settings = settings.0.clone();
+        let version = NewVersion::Deployed(PipelineVersion::default());
+        let activation = self.activation(name, version, settings);
+        let reply = self.change(name, PipelineChange::Activate(activation));
+        if let Reply::Created(number) = reply {
+            self.graphs.insert((name.to_owned(), number as u32), graph);
+        }
+        reply
+    }
+
+    fn trigger_commands(&self) -> Vec<Command> {
+        let work = self.harness.state.trigger_work(self.now(), true);
+        work.iter().flat_map(|it| it.commands(self.now()).expect("the zones exist")).collect()
+    }
+
+    fn handle_triggers(&mut self) {
+        for command in self.trigger_commands() {
+            assert_eq!(self.apply(command), Reply::Done);
+        }
+    }
+
+    /// Submits a launch. One with the ticket 0 stands for a manual run.
+    fn submit(&mut self, launch: &Launch) -> Reply {
+        let request = self.request();
+        let graph = &self.graphs[&(launch.name.to_string(), launch.version)];
+        let mut submission = Submission {
+            request,
+            run: RunId::new(&launch.name),
+            is_id_generated: false,
+            tag: String::new(),
+            graph: Default::default(),
+            parameters: Vec::new(),
+            context: self.context.clone(),
+        };
+        launch.prepare(&mut submission, graph, self.now()).expect("the launch is valid");
+        let deployment = submission.context.deployment.as_mut().expect("it was prepared");
+        deployment.ticket.take_if(|ticket| *ticket == 0);
+        self.apply(Command::Submit(SubmitRun {
+            request,
+            run: submission.run,
+            is_generated_id: submission.is_id_generated,
+            tag: submission.tag,
+            graph: Payload::Inline(graph::encode(graph)),
+            parameters: Payload::Inline(stored::encode_parameters(&submission.parameters)),
+            context: submission.context.to_bytes().to_vec(),
+        }))
+    }
+
+    /// Does all the work of the launcher, and returns the ids of the new runs.
+    fn launch(&mut self) -> Vec<String> {
+        self.handle_triggers();
+        let mut started = Vec::new();
+        while let Some(launch) = self.harness.state.launches().into_iter().next() {
+            if let Reply::Submitted { run, .. } = self.submit(&launch) {
+                started.push(run.to_string());
+            }
+            assert!(!self.harness.state.launches().contains(&launch), "{launch:?} is stuck");
+        }
+        started
+    }
+
+    fn launch_at(&mut self, time: WallTime) -> Vec<String> {
+        self.set_time(time);
+        self.launch()
+    }
+
+    fn start(&mut self, name: &str, partition: Option<PartitionNo>) -> String {
+        let (trigger, met) = (TriggerKind::Manual.into(), MetConditions::default());
+        let launch = Launch {
+            name: name.into(),
+            version: self.pipeline(name).current,
+            template: self.pipeline(name).current_version().template,
+            due: DueRun { ticket: 0, trigger, partition, met, backfill: None },
+            retry: None,
+        };
+        match self.submit(&launch) {
+            Reply::Submitted { run, .. } => run.to_string(),
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    }
+
+    /// The runs whose step the worker has.
+    fn running(&self) -> Vec<String> {
+        self.harness.running.values().map(|start| start.name.run_id.to_string()).collect()
+    }
+
+    #[track_caller]
+    fn end(&mut self, run: &str, status: TrialStatus) {
+        let found = self.harness.running.iter().find(|(_, it)| it.name.run_id.as_str() == run);
+        let fence = *found.expect("the run has started its step").0;
+        self.harness.finish(fence, status, &[]);
+    }
+
+    #[track_caller]
+    fn succeed(&mut self, run: &str) {
+        self.end(run, TrialStatus::Succeeded);
+    }
+
+    fn run(&mut self, name: &str, partition: Option<PartitionNo>) {
+        let run = self.start(name, partition);
+        self.succeed(&run);
+    }
+
+    fn run_and_fail(&mut self, name: &str, partition: Option<PartitionNo>) {
+        let run = self.start(name, partition);
+        self.end(&run, TrialStatus::Failed(ExitReason::Code(1)));
+    }
+
+    fn status(&self, run: &str) -> RunStatus {
+        self.harness.state.find_run(&RunId::new(run)).expect("it exists").status()
+    }
+
+    fn context_of(&self, run: &str) -> RunContext {
+        self.harness.state.find_run(&RunId::new(run)).expect("it exists").record().context
+    }
+
+    fn backfill(&mut self, days: (i32, i32), filter: BackfillFilter, max_runs: u32) -> u64 {
+        let plan = BackfillPlan {
+            version: self.pipeline("p").current,
+            first: day(days.0),
+            last: day(days.1),
+            keys: Default::default(),
+            filter,
+            steps: Vec::new(),
+            max_runs,
+            author: "anna".into(),
+        };
+        let change = PipelineChange::CreateBackfill { request: self.request(), plan };
+        let reply = self.change("p", change.clone());
+        assert_eq!(self.change("p", change), reply, "a repeated request creates nothing");
+        match reply {
+            Reply::Created(id) => id,
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    }
+
+    fn set_backfill(&mut self, id: u64, state: BackfillState) -> Reply {
+        self.change("p", PipelineChange::UpdateBackfill { id, state })
+    }
+
+    /// The state, and the partitions that have succeeded, have failed and were skipped.
+    fn progress(&self, id: u64) -> (BackfillState, [u32; 3]) {
+        let backfill = &self.pipeline("p").backfills[&id];
+        (backfill.state, [backfill.succeeded, backfill.failed, backfill.skipped])
+    }
+
+    fn missed(&self) -> Option<MissedTimes> {
+        self.trigger_commands().into_iter().find_map(|command| match command {
+            Command::Pipeline { change, .. } => match *change {
+                PipelineChange::Tick(tick) => tick.missed,
+                _ => None,
+            },
+            _ => None,
+        })
+    }
+
+    /// Restores the state as from a backup, after which the old cluster had run `archived`.
+    fn restore(&mut self, archived: &[&str]) {
+        self.apply(Command::Restored { cluster: ClusterId(5) });
+        let (times, state) = ((self.now(), self.now()), &mut self.harness.state);
+        for run in archived {
+            state.mark_archived_after_backup((&RunId::new(run), 0), RunStatus::Succeeded, times);
+        }
+        assert_eq!(state.check(), Ok(()));
+        self.harness.replica = State::restore(snapshot(state)).expect("it can be restored");
+        self.apply(Command::Continue);
+    }
+}
+
+fn refused(refusal: PipelineRefusal) -> Reply {
+    Reply::Refused(Refusal::Pipeline(refusal))
+}
+
+#[test]
+fn a_scheduled_time_starts_one_run_that_knows_it() {
+    let mut cluster = Cluster::with(&[("p", plain().schedule("0 6 * * *", None))]);
+    assert_eq!(cluster.launch_at(utc(10, 5, 59)), NOTHING);
+    assert_eq!(cluster.launch_at(utc(10, 6, 2)), ["p-20240110-0600"]);
+    assert_eq!(cluster.launch(), NOTHING);
+    let context = cluster.context_of("p-20240110-0600");
+    assert_eq!(context.scheduled_time, Some(utc(10, 6, 0)));
+    assert_eq!(context.deployment.map(|it| it.trigger()), Some(TriggerKind::Schedule));
+}
+
+#[test]
+fn catch_up_runs_the_times_in_its_window_and_reports_the_rest() {
+    let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", Some("2h")))]);
+    cluster.set_time(utc(10, 5, 30));
+    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(10, 1, 0), count: 3 }));
+    assert_eq!(cluster.launch(), ["p-20240110-0400", "p-20240110-0500"]);
+}
+
+#[test]
+fn without_catch_up_only_the_latest_time_of_the_last_day_runs() {
+    let mut cluster = Cluster::with(&[("p", plain().schedule("0 1,2 10,12 * *", None))]);
+    cluster.set_time(utc(10, 9, 0));
+    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(10, 1, 0), count: 1 }));
+    assert_eq!(cluster.launch(), ["p-20240110-0200"]);
+    cluster.set_time(utc(14, 0, 0));
+    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(12, 1, 0), count: 2 }));
+    assert_eq!(cluster.launch(), NOTHING);
+}
+
+#[test]
+fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
+    let settings = plain().schedule("0 * * * *", None).after(&["a"]);
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
+    cluster.change("p", PipelineChange::Pause { by: Some("anna".into()) });
+    cluster.run("a", None);
+    assert_eq!(cluster.launch_at(utc(10, 3, 30)), NOTHING);
+    cluster.run("p", None);
+    cluster.change("p", PipelineChange::Pause { by: None });
+    assert_eq!(cluster.missed(), None);
+    assert_eq!(cluster.launch(), ["p-2", "p-20240110-0300"]);
+}
+
+#[test]
+fn a_clock_that_was_ahead_neither_stalls_the_schedule_nor_repeats_a_time() {
+    let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", None))]);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-20240110-0200"]);
+    assert_eq!(cluster.launch_at(utc(10, 0, 10)), NOTHING);
+    assert_eq!(cluster.launch_at(utc(10, 1, 0)), ["p-20240110-0100"]);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
+    assert_eq!(cluster.launch_at(utc(10, 3, 0)), ["p-20240110-0300"]);
+}
+
+#[test]
+fn daylight_saving_neither_skips_nor_doubles_a_day() {
+    // 02:30 does not exist on the first of these days, and occurs twice on the second.
+    let settings = plain().partition(Period::Day, "Europe/Oslo").schedule("30 2 * * *", Some("7d"));
+    for (change, runs, hours) in [
+        (MARCH_31, ["p-2024-03-30", "p-2024-03-31", "p-2024-04-01"], 23),
+        (OCTOBER_27, ["p-2024-10-26", "p-2024-10-27", "p-2024-10-28"], 25),
+    ] {
+        let mut cluster = Cluster::starting_at(utc(change - 1, 12, 0), &[("p", settings.clone())]);
+        assert_eq!(cluster.launch_at(utc(change + 2, 12, 0)), runs);
+        let partition = cluster.context_of(runs[1]).partition.expect("it has one");
+        let length = partition.end_time.unwrap().since(partition.start_time.unwrap());
+        assert_eq!(length, Span::from_secs(hours * 3_600));
+    }
+}
+
+#[test]
+fn daylight_saving_neither_skips_nor_doubles_an_hour() {
+    let settings = plain().partition(Period::Hour, "Europe/Oslo").schedule("5 * * * *", Some("1d"));
+    for (change, runs) in [
+        (MARCH_31, ["p-2024-03-31T01", "p-2024-03-31T03", "p-2024-03-31T04"]),
+        (OCTOBER_27, ["p-2024-10-27T02", "p-2024-10-27T02b", "p-2024-10-27T03"]),
+    ] {
+        let mut cluster = Cluster::starting_at(utc(change, 0, 30), &[("p", settings.clone())]);
+        assert_eq!(cluster.launch_at(utc(change, 3, 30)), runs);
+    }
+}
+
+#[test]
+fn a_repeated_tick_is_dropped() {
+    let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", None))]);
+    cluster.set_time(utc(10, 1, 0));
+    let tick = cluster.trigger_commands().remove(0);
+    assert_eq!(cluster.harness.apply(vec![tick.clone(), tick]), [Reply::Done, Reply::Dropped]);
+    assert_eq!(cluster.pipeline("p").due.len(), 1);
+}
+
+#[test]
+fn a_ticket_starts_one_run_of_the_current_version() {
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
+    cluster.run("a", None);
+    let stale = cluster.harness.state.launches().remove(0);
+    assert_eq!(cluster.deploy("p", plain().after(&["a"])), Reply::Created(2));
+    assert_eq!(cluster.submit(&stale), NOT_DUE);
+    let launch = cluster.harness.state.launches().remove(0);
+    assert!(matches!(cluster.submit(&launch), Reply::Submitted { .. }));
+    assert_eq!(cluster.submit(&launch), NOT_DUE);
+}
+
+#[test]
+fn without_partitions_each_run_needs_a_new_success_of_every_upstream() {
+    let both = plain().after(&["a", "b"]);
+    let mut cluster = Cluster::with(&[("a", plain()), ("b", plain()), ("p", both)]);
+    cluster.run("a", None);
+    cluster.run("a", None);
+    cluster.run_and_fail("b", None);
+    assert_eq!(cluster.launch(), NOTHING);
+    cluster.run("b", None);
+    assert_eq!(cluster.launch(), ["p"]);
+    assert_eq!(cluster.context_of("p").deployment.unwrap().upstream_runs, ["a-2", "b-2"]);
+    cluster.run("b", None);
+    assert_eq!(cluster.launch(), NOTHING);
+    cluster.run("a", None);
+    assert_eq!(cluster.launch(), ["p-2"]);
+}
+
+#[test]
+fn a_partition_starts_once_when_all_conditions_hold_for_it() {
+    let all = daily().after(&["a", "b"]).schedule("0 2 * * *", None);
+    let mut cluster = Cluster::with(&[("a", daily()), ("b", daily()), ("p", all)]);
+    cluster.run("a", Some(day(8)));
+    cluster.run("b", Some(day(8)));
+    cluster.run("a", Some(day(9)));
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
+    cluster.run("b", Some(day(9)));
+    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
+}
+
+#[test]
+fn a_repeated_success_does_not_start_a_partition_again() {
+    let mut cluster = Cluster::with(&[("a", daily()), ("p", daily().after(&["a"]))]);
+    cluster.run("a", Some(day(9)));
+    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
+    cluster.succeed("p-2024-01-09");
+    cluster.run("a", Some(day(9)));
+    assert_eq!(cluster.launch(), NOTHING);
+}
+
+#[test]
+fn a_run_before_the_end_of_its_partition_does_not_replace_the_scheduled_one() {
+    let upstream = daily().schedule("0 2 * * *", None);
+    let mut cluster = Cluster::with(&[("a", upstream), ("p", daily().after(&["a"]))]);
+    cluster.run("a", Some(day(9)));
+    cluster.run("a", Some(day(10)));
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-09"]);
+    assert_eq!(cluster.launch_at(utc(11, 2, 0)), ["a-2024-01-10-2"]);
+    cluster.succeed("a-2024-01-10-2");
+    assert_eq!(cluster.launch(), ["p-2024-01-10"]);
+}
+
+#[test]
+fn a_success_without_a_partition_counts_for_the_last_complete_one_at_its_start() {
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", daily().after(&["a"]))]);
+    let run = cluster.start("a", None);
+    cluster.set_time(utc(11, 1, 0));
+    cluster.succeed(&run);
+    let monthly = plain().partition(Period::Month, "UTC").after(&["a"]);
+    assert_eq!(cluster.deploy("p", monthly), refused(PipelineRefusal::PeriodInUse));
+    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
+}
+
+#[test]
+fn a_mocked_run_triggers_nothing_and_fills_no_partition() {
+    let mut cluster = Cluster::with(&[("a", daily()), ("p", daily().after(&["a"]))]);
+    cluster.context.executor = Some(ExecutorConfig { kind: "mocked".into(), ..Default::default() });
+    cluster.run("a", Some(day(9)));
+    assert_eq!(cluster.launch(), NOTHING);
+    assert_eq!(cluster.pipeline("a").latest_run(day(9)), None);
+}
+
+#[test]
+fn cycles_and_different_periods_are_refused() {
+    let mut cluster = Cluster::with(&[("b", daily().after(&["a"])), ("c", plain().after(&["b"]))]);
+    let cycle = |names: &[&str]| {
+        refused(PipelineRefusal::Cycle(names.iter().map(|it| (*it).to_owned()).collect()))
+    };
+    assert_eq!(cluster.deploy("a", plain().after(&["a"])), cycle(&["a", "a"]));
+    assert_eq!(cluster.deploy("a", plain().after(&["c"])), cycle(&["a", "b", "c", "a"]));
+    let version = NewVersion::Deployed(PipelineVersion::default());
+    let mut parent = cluster.activation("c", version, plain().after(&["b"]));
+    parent.children.push("b".into());
+    assert_eq!(cluster.change("c", PipelineChange::Activate(parent)), cycle(&["c", "b", "c"]));
+    let mismatch = PipelineRefusal::PeriodMismatch { upstream: "a".into(), downstream: "b".into() };
+    assert_eq!(cluster.deploy("a", plain().partition(Period::Hour, "UTC")), refused(mismatch));
+    assert_eq!(cluster.deploy("a", daily()), Reply::Created(1));
+}
+
+#[test]
+fn max_runs_queues_manual_runs_before_due_ones() {
+    let settings = plain().schedule("0 * * * *", Some("1d")).max_runs(1);
+    let mut cluster = Cluster::with(&[("p", settings)]);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-20240110-0100"]);
+    let manual = cluster.start("p", None);
+    assert_eq!(cluster.running(), ["p-20240110-0100"]);
+    cluster.succeed("p-20240110-0100");
+    assert_eq!(cluster.launch(), NOTHING);
+    cluster.succeed(&manual);
+    assert_eq!(cluster.launch(), ["p-20240110-0200"]);
+}
+
+#[test]
+fn a_launch_that_has_lost_its_slot_is_refused_and_stays_due() {
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]).max_runs(1))]);
+    cluster.run("a", None);
+    let launch = cluster.harness.state.launches().remove(0);
+    let manual = cluster.start("p", None);
+    assert_eq!(cluster.submit(&launch), NOT_DUE);
+    cluster.succeed(&manual);
+    assert_eq!(cluster.launch(), ["p-2"]);
+}
+
+#[test]
+fn a_queued_run_ends_without_starting_when_it_is_cancelled_or_its_pipeline_is_removed() {
+    let mut cluster = Cluster::with(&[("p", plain().max_runs(1))]);
+    let [first, second, third] = [(); 3].map(|()| cluster.start("p", None));
+    let (request, run) = (cluster.request(), RunId::new(&second));
+    cluster.apply(Command::Cancel { request, run, reason: "enough".into() });
+    assert_eq!(cluster.status(&second), RunStatus::Cancelled);
+    assert_eq!(cluster.pipeline("p").queued_runs().len(), 1);
+    cluster.change("p", PipelineChange::Remove);
+    assert_eq!(cluster.status(&third), RunStatus::Cancelled);
+    assert_eq!(cluster.running(), [first.as_str()]);
+    cluster.succeed(&first);
+}
+
+#[test]
+fn a_partition_has_one_active_run() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    for number in [3, 3, 4] {
+        cluster.start("p", Some(day(number)));
+    }
+    assert_eq!(cluster.running(), ["p-2024-01-03", "p-2024-01-04"]);
+    cluster.succeed("p-2024-01-03");
+    assert_eq!(cluster.running(), ["p-2024-01-04", "p-2024-01-03-2"]);
+}
+
+#[test]
+fn a_backfill_keeps_its_limit_and_can_be_paused() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    let id = cluster.backfill((1, 3), BackfillFilter::All, 2);
+    assert_eq!(cluster.launch(), ["p-2024-01-01", "p-2024-01-02"]);
+    cluster.end("p-2024-01-02", TrialStatus::Failed(ExitReason::Code(1)));
+    cluster.set_backfill(id, BackfillState::Paused);
+    cluster.succeed("p-2024-01-01");
+    assert_eq!(cluster.launch(), NOTHING);
+    cluster.set_backfill(id, BackfillState::Running);
+    assert_eq!(cluster.launch(), ["p-2024-01-03"]);
+    cluster.succeed("p-2024-01-03");
+    assert_eq!(cluster.progress(id), (BackfillState::Finished, [2, 1, 0]));
+}
+
+#[test]
+fn a_backfill_selects_missing_or_failed_partitions_as_they_are_at_their_turn() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    cluster.run("p", Some(day(1)));
+    cluster.run_and_fail("p", Some(day(2)));
+    let missing = cluster.backfill((1, 4), BackfillFilter::Missing, 9);
+    cluster.run("p", Some(day(3)));
+    assert_eq!(cluster.launch(), ["p-2024-01-04"]);
+    cluster.succeed("p-2024-01-04");
+    assert_eq!(cluster.progress(missing), (BackfillState::Finished, [1, 0, 3]));
+    cluster.backfill((1, 5), BackfillFilter::Failed, 9);
+    assert_eq!(cluster.launch(), ["p-2024-01-02-2"]);
+}
+
+#[test]
+fn a_cancelled_backfill_cancels_its_runs_and_starts_no_more() {
+    let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
+    let id = cluster.backfill((1, 5), BackfillFilter::All, 2);
+    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
+    assert_eq!(cluster.set_backfill(id, BackfillState::Cancelled), Reply::Done);
+    assert_eq!(cluster.harness.cancels.len(), 1);
+    cluster.end("p-2024-01-01", TrialStatus::Cancelled);
+    assert_eq!(cluster.launch(), NOTHING);
+    assert_eq!(cluster.progress(id), (BackfillState::Cancelled, [0, 1, 1]));
+    let ended = refused(PipelineRefusal::BackfillEnded(id));
+    assert_eq!(cluster.set_backfill(id, BackfillState::Running), ended);
+}
+
+#[test]
+fn a_backfill_yields_to_a_scheduled_run() {
+    let mut cluster = Cluster::with(&[("p", daily().schedule("0 2 * * *", None).max_runs(1))]);
+    cluster.backfill((1, 5), BackfillFilter::All, 3);
+    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
+    cluster.succeed("p-2024-01-01");
+    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
+    cluster.succeed("p-2024-01-09");
+    assert_eq!(cluster.launch(), ["p-2024-01-02"]);
+}
+
+#[test]
+fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
+    let first = plain().schedule("0 6 * * *", None);
+    let mut cluster = Cluster::with(&[("p", first.clone())]);
+    assert_eq!(cluster.deploy("p", plain().schedule("0 5 * * *", None)), Reply::Created(2));
+    let [unknown, back, concurrent] = [7, 1, 1].map(|number| {
+        let version = NewVersion::RolledBack(number);
+        PipelineChange::Activate(cluster.activation("p", version, first.clone()))
+    });
+    assert_eq!(cluster.change("p", unknown), refused(PipelineRefusal::NoSuchVersion(7)));
+    assert_eq!(cluster.change("p", back), Reply::Created(1));
+    assert_eq!(cluster.change("p", concurrent), refused(PipelineRefusal::ConcurrentChange));
+    assert_eq!(cluster.launch_at(utc(10, 5, 0)), NOTHING);
+    assert_eq!(cluster.launch_at(utc(10, 6, 0)), ["p-20240110-0600"]);
+    assert_eq!(cluster.context_of("p-20240110-0600").deployment.unwrap().version, 1);
+    // A deployment with the same schedule keeps a time that is due.
+    cluster.set_time(utc(11, 6, 1));
+    assert_eq!(cluster.deploy("p", first), Reply::Created(3));
+    assert_eq!(cluster.launch(), ["p-20240111-0600"]);
+}
+
+#[test]
+fn a_snapshot_keeps_everything_that_is_pending() {
+    let settings = daily().schedule("0 2 * * *", None).after(&["a"]).max_runs(1);
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
+    cluster.backfill((1, 5), BackfillFilter::All, 2);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-01"]);
+    let queued = cluster.start("p", Some(day(7)));
+    cluster.run("a", None);
+    let restored = State::restore(snapshot(&mut cluster.harness.state)).expect("it is readable");
+    assert_eq!(restored.deployments(), cluster.harness.state.deployments());
+    cluster.harness.state = restored;
+    cluster.succeed("p-2024-01-01");
+    cluster.succeed(&queued);
+    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
+}
+
+#[test]
+fn a_restored_cluster_does_not_repeat_what_ran_after_the_backup() {
+    let hourly = plain().schedule("0 * * * *", Some("1d"));
+    let mut cluster = Cluster::with(&[("p", daily()), ("s", hourly)]);
+    let id = cluster.backfill((1, 3), BackfillFilter::All, 1);
+    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
+    cluster.restore(&["p-2024-01-01", "p-2024-01-02", "s-20240110-0100"]);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-03", "s-20240110-0200"]);
+    assert_eq!(cluster.progress(id), (BackfillState::Running, [2, 0, 0]));
+    let status = cluster.pipeline("p").latest_run(day(2)).map(|run| run.status);
+    assert_eq!(status, Some(RunStatus::Succeeded));
+}

@@ -1,0 +1,318 @@
+//! Deployed pipelines: what their users do, and a model of the leader's launcher.
+//!
+//! The launcher runs the real planner on a leader's state. It forgets what it has proposed, and its
+//! proposals reach any leader after a delay, so many of them are stale or duplicates.
+
+use std::collections::BTreeMap;
+use std::panic;
+
+use dagmar_common::context::{RunContext, TriggerKind};
+use dagmar_common::graph::{
+    self, Graph, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
+};
+use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::partition::{PartitionNo, Period};
+use dagmar_common::record::Submission;
+use dagmar_common::time::{BootTime, Span, WallTime};
+use dagmar_coordinator_core::command::{Command, Payload, SubmitRun};
+use dagmar_coordinator_core::deployment::{
+    Activation, BackfillFilter, BackfillPlan, BackfillState, DueRun, Launch, MetConditions,
+    NewVersion, PipelineChange, PipelineVersion,
+};
+use dagmar_coordinator_core::{State, stored};
+
+use super::node::Node;
+use super::simulation::Simulation;
+use super::{env_number, seed_count};
+use crate::random::Random;
+
+const POLL_INTERVAL: Span = Span::from_millis(500);
+const PROPOSAL_DELAYS_MILLIS: [u64; 6] = [0, 0, 0, 20, 700, 5_000];
+/// Without faults, a proposal is applied or lost within this time.
+const SETTLE_TIME: Span = Span::from_secs(60);
+/// Longer than most outages, and shorter than most jumps of a clock.
+const CATCH_UP: Span = Span::from_secs(600);
+/// A day long before the simulated time.
+const FIRST_DAY: i32 = 19_000;
+const BACKFILLED: [&str; 2] = ["left", "right"];
+/// Above the request ids of all clients.
+const FIRST_REQUEST: u128 = 1 << 100;
+
+pub struct DeployedWorkload {
+    /// Its own, so that the draws of the cluster do not depend on those of this workload.
+    random: Random,
+    graphs: BTreeMap<&'static str, Graph>,
+    next_poll: BootTime,
+    in_flight: Vec<(BootTime, Command)>,
+    last_request: u128,
+    /// The launcher's clock stops with the faults, or the schedules would never let the cluster rest.
+    final_time: Option<WallTime>,
+    /// Since when the leader has had nothing to launch in the fault-free phase.
+    idle_since: Option<BootTime>,
+}
+
+fn pipelines() -> BTreeMap<&'static str, Graph> {
+    let compiled = dagmar_compiler::compile("deployed.yaml", "steps: {work: {command: [work]}}");
+    let template = compiled.graph.expect("the pipeline is valid");
+    let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
+        let partition = period.map(|period| Partitioning {
+            name: "part".into(),
+            period,
+            first: PartitionNo(0),
+            time_zone: "UTC".into(),
+        });
+        let (cron, catch_up) = ("* * * * *".into(), Some(CATCH_UP));
+        let triggers = Triggers {
+            schedule: is_scheduled.then_some(ScheduleTrigger { cron, time_zone: None, catch_up }),
+            success: upstream.iter().map(|name| (*name).to_owned()).collect(),
+            objects: None,
+        };
+        let mut graph = template.clone();
+        graph.settings = PipelineSettings { partition, triggers, max_runs, ..Default::default() };
+        graph
+    };
+    BTreeMap::from([
+        ("clock", pipeline(None, true, &[], Some(2))),
+        ("follower", pipeline(None, false, &["clock"], Some(1))),
+        ("hourly", pipeline(Some(Period::Hour), true, &["clock"], None)),
+        ("left", pipeline(Some(Period::Day), false, &[], Some(2))),
+        ("right", pipeline(Some(Period::Day), false, &[], None)),
+        ("joined", pipeline(Some(Period::Day), false, &BACKFILLED, Some(2))),
+    ])
+}
+
+impl DeployedWorkload {
+    pub fn new(seed: u64) -> Self {
+        DeployedWorkload {
+            random: Random::new(seed.rotate_left(32) ^ 1),
+            graphs: pipelines(),
+            next_poll: BootTime(0),
+            in_flight: Vec::new(),
+            last_request: FIRST_REQUEST,
+            final_time: None,
+            idle_since: None,
+        }
+    }
+
+    pub fn wakes_at(&self) -> BootTime {
+        self.in_flight.iter().map(|(at, _)| *at).fold(self.next_poll, BootTime::min)
+    }
+
+    pub fn is_idle(&self, now: BootTime) -> bool {
+        self.idle_since.is_some_and(|since| now >= since + SETTLE_TIME)
+    }
+
+    pub fn final_time(&self) -> WallTime {
+        self.final_time.expect("the faults have stopped")
+    }
+
+    pub fn step(&mut self, nodes: &mut [Node], now: BootTime, faults_stopped: bool) {
+        if self.wakes_at() > now {
+            return;
+        }
+        // A deposed leader may not know it yet.
+        let mut leaders: Vec<_> =
+            nodes.iter_mut().filter(|node| node.is_up() && !node.is_paused(now)).collect();
+        let index = self.random.below(leaders.len());
+        let mut leader = leaders.get_mut(index);
+        if self.next_poll <= now {
+            self.next_poll = now + POLL_INTERVAL;
+            if let Some(node) = &leader
+                && let Some(process) = &node.process
+            {
+                let clock = node.machine.clock.read(now).wall;
+                self.poll(process.state(), (now, clock), faults_stopped);
+            }
+        }
+        for (_, command) in self.in_flight.extract_if(.., |(at, _)| *at <= now) {
+            if let Some(node) = &mut leader
+                && let Some(process) = &mut node.process
+            {
+                process.propose(command);
+                node.next_wake = now;
+            }
+        }
+    }
+
+    fn poll(&mut self, state: &State, (now, clock): (BootTime, WallTime), faults_stopped: bool) {
+        let clock = if faults_stopped { *self.final_time.get_or_insert(clock) } else { clock };
+        let mut commands = self.set_up(state, clock);
+        if faults_stopped {
+            commands.extend(resume_all(state));
+        } else if self.random.chance(1, 4) {
+            commands.extend(self.draw_user_command(state, clock));
+        }
+        for work in state.trigger_work(clock, true) {
+            commands.extend(work.commands(clock).expect("UTC exists"));
+        }
+        for launch in state.launches() {
+            commands.push(self.submit(&launch, clock));
+        }
+        let has_proposals = !commands.is_empty() || !self.in_flight.is_empty();
+        // The end of a run may trigger another one.
+        let is_idle = faults_stopped && !has_proposals && state.runs().next().is_none();
+        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
+        for command in commands {
+            for _ in 0..self.random.pick(&[1, 1, 1, 2]) {
+                let delay = Span::from_millis(self.random.pick(&PROPOSAL_DELAYS_MILLIS));
+                self.in_flight.push((now + delay, command.clone()));
+            }
+        }
+    }
+
+    fn request(&mut self) -> RequestId {
+        self.last_request += 1;
+        RequestId(self.last_request)
+    }
+
+    /// Deploys the pipelines that are missing, and then creates the first backfills.
+    fn set_up(&mut self, state: &State, clock: WallTime) -> Vec<Command> {
+        let all = state.deployments();
+        let missing: Vec<_> =
+            self.graphs.keys().copied().filter(|name| all.get(name).is_none()).collect();
+        if !missing.is_empty() {
+            return missing.into_iter().map(|name| self.deploy(name, None, clock)).collect();
+        }
+        let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
+        (BACKFILLED.into_iter().zip(requests))
+            .filter(|(name, _)| all.get(name).is_some_and(|it| it.backfills.is_empty()))
+            .map(|(name, request)| backfill(request, FIRST_DAY, 3).into_command(name))
+            .collect()
+    }
+
+    fn deploy(&mut self, name: &str, replaces: Option<u32>, clock: WallTime) -> Command {
+        let settings = self.graphs[name].settings.clone();
+        let schedule = settings.cluster_schedule().expect("the schedule is valid");
+        let activation = Activation {
+            request: self.request(),
+            replaces,
+            version: NewVersion::Deployed(PipelineVersion::default()),
+            description: String::new(),
+            settings,
+            children: Vec::new(),
+            // In the past, so that even a short simulation has several scheduled times.
+            next_time: schedule.and_then(|it| it.next_time(clock.minus(Span::from_secs(300)))),
+        };
+        PipelineChange::Activate(activation).into_command(name)
+    }
+
+    fn draw_user_command(&mut self, state: &State, clock: WallTime) -> Option<Command> {
+        let (name, pipeline) =
+            state.deployments().iter().nth(self.random.below(self.graphs.len()))?;
+        let day = FIRST_DAY + self.random.below(30) as i32;
+        let is_backfilled = BACKFILLED.contains(&&**name);
+        let change = match self.random.below(8) {
+            0 => return Some(self.deploy(name, Some(pipeline.current), clock)),
+            1 => PipelineChange::Pause { by: self.random.chance(1, 3).then(|| "anna".into()) },
+            2 => {
+                let runs: Vec<_> = pipeline.active_runs().chain(pipeline.queued_runs()).collect();
+                let run = (*runs.get(self.random.below(runs.len()))?).clone();
+                return Some(Command::Cancel { request: self.request(), run, reason: "no".into() });
+            }
+            3 | 4 if is_backfilled => backfill(self.request(), day, self.random.pick(&[1, 3])),
+            5 => {
+                let id = *pipeline.backfills.keys().next_back()?;
+                let states =
+                    [BackfillState::Running, BackfillState::Paused, BackfillState::Cancelled];
+                PipelineChange::UpdateBackfill { id, state: self.random.pick(&states) }
+            }
+            // A manual run would fill a partition of the other pipelines in place of their triggers.
+            _ if is_backfilled || pipeline.period.is_none() => {
+                let due = DueRun {
+                    ticket: 0,
+                    trigger: TriggerKind::Manual.into(),
+                    partition: is_backfilled.then_some(PartitionNo(day)),
+                    met: MetConditions::default(),
+                    backfill: None,
+                };
+                let (version, template) = (pipeline.current, pipeline.current_version().template);
+                let launch = Launch { name: name.clone(), version, template, due, retry: None };
+                return Some(self.submit(&launch, clock));
+            }
+            _ => return None,
+        };
+        Some(change.into_command(name.clone()))
+    }
+
+    fn submit(&mut self, launch: &Launch, clock: WallTime) -> Command {
+        let request = self.request();
+        let graph = &self.graphs[&*launch.name];
+        let mut submission = Submission {
+            request,
+            run: RunId::new(&format!("{}-{:08x}", launch.name, request.0 - FIRST_REQUEST)),
+            is_id_generated: true,
+            tag: String::new(),
+            graph: Default::default(),
+            parameters: Vec::new(),
+            context: RunContext::default(),
+        };
+        launch.prepare(&mut submission, graph, clock).expect("the launch is valid");
+        let deployment = submission.context.deployment.as_mut().expect("it was prepared");
+        if deployment.trigger() == TriggerKind::Manual {
+            deployment.ticket = None;
+        }
+        Command::Submit(SubmitRun {
+            request,
+            run: submission.run,
+            is_generated_id: submission.is_id_generated,
+            tag: submission.tag,
+            graph: Payload::Inline(graph::encode(graph)),
+            parameters: Payload::Inline(stored::encode_parameters(&submission.parameters)),
+            context: submission.context.to_bytes().to_vec(),
+        })
+    }
+}
+
+fn backfill(request: RequestId, first_day: i32, max_runs: u32) -> PipelineChange {
+    let plan = BackfillPlan {
+        version: 1,
+        first: PartitionNo(first_day),
+        last: PartitionNo(first_day + 11),
+        keys: Default::default(),
+        filter: BackfillFilter::All,
+        steps: Vec::new(),
+        max_runs,
+        author: "anna".into(),
+    };
+    PipelineChange::CreateBackfill { request, plan }
+}
+
+fn resume_all(state: &State) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for (name, pipeline) in state.deployments().iter() {
+        let paused = pipeline.backfills.values().filter(|it| it.state == BackfillState::Paused);
+        let changes = paused
+            .map(|it| PipelineChange::UpdateBackfill { id: it.id, state: BackfillState::Running })
+            .chain(pipeline.paused_by.as_ref().map(|_| PipelineChange::Pause { by: None }));
+        commands.extend(changes.map(|change| change.into_command(name.clone())));
+    }
+    commands
+}
+
+#[test]
+fn each_event_starts_one_run() {
+    let (replayed, first) = (env_number("DAGMAR_SEED"), env_number("DAGMAR_FIRST_SEED"));
+    let first = first.unwrap_or(0);
+    let seeds = replayed.map_or(first..first + (seed_count() / 3).max(3), |seed| seed..seed + 1);
+    let mut total: BTreeMap<&str, u64> = BTreeMap::new();
+    for seed in seeds {
+        let result = panic::catch_unwind(|| {
+            let sim = Simulation::new(seed);
+            let mut sim = if replayed.is_some() { sim.verbose() } else { sim };
+            sim.deployed = Some(DeployedWorkload::new(seed));
+            sim.run(Span::from_secs(if seed % 4 == 3 { 480 } else { 120 }));
+            sim.env.event_checker.counts
+        });
+        let counts = result.unwrap_or_else(|payload| {
+            println!(
+                "seed {seed} fails; `DAGMAR_SEED={seed} cargo test -p dagmar-sim \
+                 each_event_starts_one_run -- --nocapture` prints its trace"
+            );
+            panic::resume_unwind(payload)
+        });
+        counts.into_iter().for_each(|(kind, count)| *total.entry(kind).or_default() += count);
+    }
+    println!("{total:?}");
+    // Four kinds of events, and two of stale proposals.
+    assert!(total.len() == 6 || replayed.is_some(), "some cases never occurred: {total:?}");
+}
