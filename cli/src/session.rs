@@ -175,13 +175,7 @@ impl Session {
         service: Arc<dyn RunService>,
         others: Arc<impl WorkerRegistry + UiBackend + 'static>,
     ) -> Self {
-        Session {
-            service,
-            workers: others.clone(),
-            ui: others,
-            pipelines: None,
-            ..self.clone()
-        }
+        Session { service, workers: others.clone(), ui: others, pipelines: None, ..self.clone() }
     }
 
     /// The deployed pipelines of the cluster. `action` names what needs them, for the error.

@@ -11,9 +11,9 @@ use dagmar_common::value::Value;
 use dagmar_compiler::{
     Diagnostics, ParameterSources, Severity, check_conditions, compile, initial_values,
 };
+use dagmar_proto::convert::submission;
 use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
-use dagmar_proto::convert::submission;
 
 use super::handlers::malformed_error;
 use prost::Message as _;
@@ -23,7 +23,10 @@ const SOURCE_NAME: &str = "pipeline.yaml";
 
 /// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
 /// its merged parameters.
-pub fn compile_request(request: v1::SubmitRunRequest, submitter: Submitter) -> Result<v1::SubmitRunRequest, Error> {
+pub fn compile_request(
+    request: v1::SubmitRunRequest,
+    submitter: Submitter,
+) -> Result<v1::SubmitRunRequest, Error> {
     compile_with(request, submitter, ParameterSources::default())
 }
 
@@ -59,10 +62,7 @@ fn compile_with(
         let text = Value::parse(json).ok().filter(|_| is_text).and_then(|value| value.as_text());
         format!("{name}={}", text.as_ref().unwrap_or(json))
     });
-    let overrides = ParameterSources {
-        arguments: &overrides.collect::<Vec<_>>(),
-        ..sources
-    };
+    let overrides = ParameterSources { arguments: &overrides.collect::<Vec<_>>(), ..sources };
     let initial = compiled.declarations.map(|declared| initial_values(&declared, &overrides));
     let (values, value_diagnostics) =
         initial.map(|initial| (initial.values, initial.diagnostics)).unwrap_or_default();

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, PipelineSettings, is_pipeline_name};
+use dagmar_common::graph::{
+    Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, PipelineSettings, is_pipeline_name,
+};
 use dagmar_common::ids::RequestId;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;

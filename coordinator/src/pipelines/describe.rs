@@ -114,7 +114,10 @@ impl Pipelines {
             active_runs: pipeline.active_runs().len() as u32,
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
             last_run: pipeline.last_run.as_ref().map(run),
-            errors: [self.launch_errors().get(name).cloned(), self.objects.error_of(name)].into_iter().flatten().collect(),
+            errors: [self.launch_errors().get(name).cloned(), self.objects.error_of(name)]
+                .into_iter()
+                .flatten()
+                .collect(),
         }
     }
 }

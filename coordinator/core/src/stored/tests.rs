@@ -27,7 +27,7 @@ use crate::command::{
     SubmitRun, WorkerHello,
 };
 use crate::deployment::{
-    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion,
+    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch, ObjectWatch,
     PipelineChange, PipelineVersion, ScheduleTick,
 };
 use crate::ruleset::Ruleset;
@@ -137,7 +137,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             settings: all_pipeline_settings(),
             children: vec!["report".into()],
             next_time: Some(WALL),
-            objects: None,
+            objects: Some(ObjectWatch { since: WALL, seen: Default::default() }),
         })
     };
     let mut changes = vec![
@@ -149,6 +149,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             author: ("anna".into(), "admin".into()),
             commit: "c0ffee".into(),
             is_dirty: true,
+            has_remote: true,
             project: "elt".into(),
             file: "nightly.yaml".into(),
         })),
@@ -165,6 +166,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         }),
         PipelineChange::Assign { success: 7, partition },
         PipelineChange::Abandon { ticket: 8 },
+        PipelineChange::Objects(ObjectBatch { url: "s3://b/".into(), period: None, objects: Vec::new(), since: WALL }),
     ];
     for filter in [BackfillFilter::All, BackfillFilter::Missing, BackfillFilter::Failed] {
         let plan = BackfillPlan {
