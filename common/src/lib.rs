@@ -1,5 +1,6 @@
 //! Shared types: ids, time, values, limits, graphs, lease messages, run records.
 
+pub mod alert;
 pub mod artifact;
 pub mod cache_status;
 pub mod code_identity;

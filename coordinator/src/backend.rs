@@ -9,6 +9,7 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
@@ -59,6 +60,8 @@ impl ClusterBackend {
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         self.destinations.check(&submission.context)?;
+        // `apply` refuses a malformed graph.
+        self.destinations.check_rules(&decode_settings(&submission.graph).unwrap_or_default())?;
         self.blobs.lock_for_run_start(submission)
     }
 

@@ -19,7 +19,7 @@ use dagmar_storage::BlobSource;
 use crate::background::archive_mirror::ArchiveMirror;
 use crate::background::archiver::Archiver;
 use crate::background::condition_evaluator::Evaluator;
-use crate::background::run_sinks::RunSinks;
+use crate::background::run_sinks::{AlertDispatcher, RunSinks};
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::DiskThread;
 use crate::raft::driver::{Driver, DriverError, DriverParts, SnapshotWriter};
@@ -171,10 +171,12 @@ fn drive<L: WorkerTransport>(
         local_worker,
         snapshots: SnapshotPolicy::default(),
     };
-    let member = Member::new(config, recovered, state, now)
+    let mut member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
+    member.set_alerts_operator(run_sinks.destinations().default_notifier().is_some());
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let evaluator = Evaluator::new(handle.clone(), blobs, run_sinks.clone());
+    let evaluator = Evaluator::new(handle.clone(), blobs);
+    let alerts = AlertDispatcher::new(handle.clone(), run_sinks.clone());
     let archiver =
         history.map(|history| Archiver::start(history, mirror, run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
@@ -190,6 +192,7 @@ fn drive<L: WorkerTransport>(
         snapshots,
         archiver,
         evaluator,
+        alerts,
         quarantine,
         waits_for_first_command,
         transport,

@@ -45,9 +45,7 @@ pub fn archive(
         )),
     });
     let warnings = [
-        delivered.err().map(|error| {
-            format!("the run finished, but was not delivered to all destinations: {error}")
-        }),
+        delivered.err().map(undelivered_warning),
         lost_output.map(|reason| format!("some step logs were lost: {reason}")),
     ];
     let ran_in_place = context.code_snapshot.is_none();
@@ -58,6 +56,10 @@ pub fn archive(
         may_use_cache,
         warnings: warnings.into_iter().flatten().collect(),
     })
+}
+
+pub fn undelivered_warning(reason: impl std::fmt::Display) -> String {
+    format!("the run finished, but was not delivered to all destinations: {reason}")
 }
 
 /// Finishes the cleanup for crashed owners, which may have died between archiving and removal, or

@@ -1,8 +1,10 @@
 //! The in-process cluster of one live run: one replica and one worker, connected by a channel.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
@@ -13,7 +15,7 @@ use dagmar_common::lease::{
 };
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator::background::run_sinks::RunSinks;
+use dagmar_coordinator::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_coordinator::raft::handle::DriverHandle;
 use dagmar_coordinator::raft::open::OpenLog;
@@ -21,7 +23,7 @@ use dagmar_coordinator::raft::worker_transport::WorkerTransport;
 use dagmar_coordinator::{Coordinator, CoordinatorConfig, InitialLog};
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
-use dagmar_integrations::destinations::Destinations;
+use dagmar_integrations::destinations::{Destinations, notifier_variable};
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
@@ -41,6 +43,9 @@ use crate::project::{CATALOG, MUTEXES, lock_directories};
 
 /// Interval at which output of running tasks is flushed to disk.
 const FLUSH_INTERVAL: Span = Span::from_secs(1);
+
+/// How long the end of a run waits for a notifier that does not respond.
+const ALERT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The subdirectory of a live directory for steps that run in a copy of the project.
 const WORKSPACES: &str = "workspaces";
@@ -110,6 +115,7 @@ pub struct EmbeddedCluster {
     blockers: Blockers,
     fault: HostFault,
     notices: Receiver<String>,
+    alerts: LocalAlerts,
 }
 
 /// Why an engine is opened.
@@ -194,6 +200,11 @@ impl EmbeddedCluster {
         let segments = driver.runner().logs().clone();
         let held = driver.held_fences();
         let (sender, notices) = unbounded();
+        let alerts = LocalAlerts::new(sender.clone());
+        let alert_mode = match settings.share {
+            None => AlertMode::Local(alerts.clone()),
+            Some(_) => AlertMode::Disabled,
+        };
         let fault = HostFault::default();
         let mut transport = InProcessWorker::new(driver, sender, fault.clone());
         transport.share = settings.share.clone();
@@ -207,13 +218,12 @@ impl EmbeddedCluster {
             lost_after: None,
             history: None,
             mirror: None,
-            // Only for approvals: the owner process sends the notifications for the end of the run.
-            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
+            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()).with_alerts(alert_mode),
             blobs,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
-        Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices })
+        Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices, alerts })
     }
 
     pub fn handle(&self) -> &DriverHandle {
@@ -232,6 +242,24 @@ impl EmbeddedCluster {
     /// Messages about the engine itself, such as that steps cannot start.
     pub fn notices(&self) -> Receiver<String> {
         self.notices.clone()
+    }
+
+    /// A warning for each notifier that the rules of the run name and that cannot be used here.
+    pub fn notifier_warnings(&self) -> Vec<String> {
+        let names = self.handle().read(|state| {
+            let rules = state.runs().flat_map(|run| &run.graph().settings.notify);
+            rules.map(|rule| rule.notifier.clone()).collect::<BTreeSet<_>>()
+        });
+        let warning = |name: String| {
+            let refusal = Destinations::unrestricted().named_notifier(&name).err()?;
+            Some(format!("{refusal}; set {} to its URL to send alerts", notifier_variable(&name)))
+        };
+        names.unwrap_or_default().into_iter().filter_map(warning).collect()
+    }
+
+    /// Waits briefly for the alerts of the ended run. Returns the reason if one was not delivered.
+    pub fn flush_alerts(&self) -> Option<String> {
+        self.alerts.flush(self.handle(), ALERT_FLUSH_TIMEOUT)
     }
 
     /// The reason if any step output was lost.

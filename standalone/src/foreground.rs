@@ -109,6 +109,7 @@ pub fn start(
     if let Err(error) = record_start(directory, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
     }
+    engine.notifier_warnings().iter().for_each(|warning| directory.notices.warn(warning));
     let service = Registration::open(directory, &live, runs);
     let code = code.and_then(|code| code.watch(directory, &live));
     let foreground = LocalRun { service, engine, code, live, changes, interrupts };
@@ -244,9 +245,11 @@ impl ForegroundRun for LocalRun {
                 let project = &service.directory.project;
                 archiving::archive(project, &live, run_log, engine.lost_output())
             });
+        let undelivered = engine.flush_alerts();
         drop((service, engine));
         // Without an archive the live directory is the only copy, so it stays.
-        let completion = archived.map_err(|error| not_archived(&live, error))?;
+        let mut completion = archived.map_err(|error| not_archived(&live, error))?;
+        completion.warnings.extend(undelivered.map(archiving::undelivered_warning));
         live.remove()?;
         Ok(completion)
     }

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_integrations::destinations::{Destinations, SinkKind};
-use dagmar_integrations::sinks::{BlobLocator, EndedRun, notifier};
+use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_runs::archive::Archive;
 use dagmar_storage::BlobStore;
 
@@ -25,11 +25,8 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
             return Ok(());
         }
         let sinks = SinkKind::ALL.map(|kind| match kind {
-            SinkKind::Notifier
-                if !notifier::should_notify(run.record.status, &run.record.context) =>
-            {
-                Ok(())
-            }
+            // The outbox of the run serves it.
+            SinkKind::Notifier => Ok(()),
             SinkKind::RunLogStore => store_run_logs(project, run),
             _ => send(kind, run),
         });
@@ -39,6 +36,14 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
             tracing::warn!(run = %run.record.run_id, %error, "cannot deliver the run");
         }
         errors.into_iter().next().map_or(Ok(()), Err)
+    })
+}
+
+/// Notifies of the end of an archived run that was exported, and so has no outbox.
+pub fn notify(project: &Project, run: &RunId) -> Result<(), Error> {
+    with_run(project, run, |_, run| {
+        let is_wanted = run.record.context.notifies_of(run.record.status);
+        if is_wanted { send(SinkKind::Notifier, run) } else { Ok(()) }
     })
 }
 

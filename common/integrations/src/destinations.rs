@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::PipelineSettings;
 use dagmar_common::plugin::{InvalidPlugin, Plugin};
 
 use crate::sinks::RunSink;
 use crate::sinks::mlflow_tracker::Tracker;
-use crate::sinks::notifier::Notifier;
+use crate::sinks::notifier::{MessageFormat, Notifier};
 use crate::sinks::opentelemetry::TraceCollector;
 use crate::sinks::store_plugins::{CatalogPlugin, RunLogPlugin};
 use crate::sql::{Database, InvalidDatabase};
@@ -34,6 +35,9 @@ pub struct Destinations {
     #[arg(value_parser = |text: &str| parse_destination(SinkKind::Notifier, text))]
     notify: Option<Destination>,
     /// Define a named notifier for runs: a URL or exec:PLUGIN (repeatable)
+    ///
+    /// Write slack:URL for Slack's message format, which Slack's own webhooks get by default, or
+    /// json:URL. The variable DAGMAR_NOTIFIER_NAME also defines a notifier.
     #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Notifier), global = true)]
     notifier: Vec<NamedDestination>,
     /// Define a named MLflow server for runs (repeatable)
@@ -133,6 +137,33 @@ impl Destinations {
         refusals.find(is_final).map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
+    /// Refuses a pipeline whose `notify` names a notifier that is not defined.
+    pub fn check_rules(&self, settings: &PipelineSettings) -> Result<(), Error> {
+        let mut names = settings.notify.iter().map(|rule| &rule.notifier);
+        let Some((name, refusal)) =
+            names.find_map(|name| Some((name, self.named_notifier(name).err()?)))
+        else {
+            return Ok(());
+        };
+        let mut error = Error::new(Code::Usage, format!("{refusal} under `notify`"));
+        if !refusal.defined.is_empty() {
+            error = error.with_help(format!("set `to` to one of: {}", refusal.defined.join(", ")));
+        }
+        let (flag, variable) = (sanitize(name), sanitize(&notifier_variable(name)));
+        Err(error.with_help(format!(
+            "start the coordinator with --notifier {flag}=URL, or with {variable}=URL in its \
+             environment"
+        )))
+    }
+
+    /// The notifier that a rule under `notify` names.
+    pub fn named_notifier(&self, name: &str) -> Result<Destination, DestinationRefusal> {
+        let (kind, address) = (SinkKind::Notifier, ServiceAddress::Name(name.to_owned()));
+        let defined = self.notifier.iter().map(|(name, _)| name.clone());
+        let resolved = self.resolve(kind, &address, &self.notifier);
+        resolved.map_err(|reason| DestinationRefusal { kind, reason, defined: defined.collect() })
+    }
+
     /// The notifier of all runs.
     pub fn default_notifier(&self) -> Option<Destination> {
         self.notify.clone()
@@ -171,9 +202,13 @@ impl Destinations {
         let text = match address {
             ServiceAddress::Name(name) => {
                 let found = defined.iter().rfind(|(known, _)| known == name);
-                return found
-                    .map(|(_, destination)| destination.clone())
-                    .ok_or_else(|| RefusalReason::Unknown(name.clone()));
+                if let Some((_, destination)) = found {
+                    return Ok(destination.clone());
+                }
+                let target = env::var(notifier_variable(name)).ok();
+                let target = target.filter(|_| kind == SinkKind::Notifier);
+                let target = target.ok_or_else(|| RefusalReason::Unknown(name.clone()))?;
+                return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
             }
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
             ServiceAddress::UrlVariable(_) if !self.allow_any_url => {
@@ -191,7 +226,7 @@ impl Destinations {
         } else {
             return Err(RefusalReason::NotAllowed);
         };
-        endpoint.open(kind, origin).map_err(RefusalReason::Invalid)
+        endpoint.open(kind, origin, None).map_err(RefusalReason::Invalid)
     }
 }
 
@@ -219,6 +254,7 @@ impl Endpoint {
         self,
         kind: SinkKind,
         origin: DestinationOrigin,
+        format: Option<MessageFormat>,
     ) -> Result<Destination, InvalidDestination> {
         let (identity, host) = match &self {
             Endpoint::Web(url) => (url.as_str().to_owned(), url.origin()),
@@ -228,7 +264,10 @@ impl Endpoint {
             Endpoint::Plugin(plugin) => (plugin.to_string(), plugin.type_name()),
         };
         let sink: Arc<dyn RunSink> = match (kind, self) {
-            (SinkKind::Notifier, Endpoint::Web(url)) => Arc::new(Notifier::Webhook(url)),
+            (SinkKind::Notifier, Endpoint::Web(url)) => {
+let format = format.unwrap_or_else(|| MessageFormat::default_for(&url));
+Arc::new(Notifier::Webhook(url, format))
+}
             (SinkKind::Notifier, Endpoint::Plugin(plugin)) => Arc::new(Notifier::Plugin(plugin)),
             (SinkKind::Tracker, Endpoint::Web(url)) => Arc::new(Tracker { url, origin }),
             (SinkKind::RunLogStore, Endpoint::Database(database)) => Arc::new(database),
@@ -242,14 +281,22 @@ impl Endpoint {
     }
 }
 
+/// The environment variable that defines a named notifier without a flag.
+pub fn notifier_variable(name: &str) -> String {
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    format!("DAGMAR_NOTIFIER_{}", name.to_ascii_uppercase())
+}
+
 fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidDestination> {
+    let (format, text) =
+        if kind == SinkKind::Notifier { MessageFormat::split(text) } else { (None, text) };
     let endpoint = Endpoint::parse(kind, text)?;
     if let (SinkKind::Notifier, Endpoint::Plugin(plugin)) = (kind, &endpoint)
         && plugin.config().get("when").is_some()
     {
         return Err(InvalidDestination::When);
     }
-    endpoint.open(kind, DestinationOrigin::Operator)
+    endpoint.open(kind, DestinationOrigin::Operator, format)
 }
 
 fn named_destination_parser(

@@ -18,7 +18,7 @@ pub use self::generated::*;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
 use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
-use crate::record::CodeIdentity;
+use crate::record::{CodeIdentity, RunStatus};
 use crate::time::WallTime;
 
 #[allow(clippy::all, clippy::doc_markdown)]
@@ -98,6 +98,11 @@ impl RunContext {
         };
         require("jobs", self.jobs != Some(0))?;
         require("notifier.target", self.notifier.is_none() || self.notifier_address().is_some())?;
+        // The outbox of alerts keeps a copy.
+        let notifier_size = self.notifier.as_ref().map_or(0, |notifier| notifier.encoded_len());
+        if notifier_size > RUN_CONTEXT_NAME_BYTES_MAX {
+            return Err(InvalidContext::TooLong("notifier"));
+        }
         require("tracker.target", self.tracker.is_none() || self.tracker_address().is_some())?;
         for (field, store) in
             [("run_log_store.target", &self.run_log_store), ("catalog.target", &self.catalog)]
@@ -146,6 +151,11 @@ impl RunContext {
     /// The user who started the run. Others may have retried it since.
     pub fn owner(&self) -> Option<&Submitter> {
         self.first_submitter.as_ref().or(self.submitter.as_ref())
+    }
+
+    /// Whether the run has a notifier that is configured to report this status.
+    pub fn notifies_of(&self, status: RunStatus) -> bool {
+        self.notifier.as_ref().is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
     }
 
     pub fn notifier_address(&self) -> Option<&ServiceAddress> {

@@ -10,7 +10,7 @@ use crate::limits::FOLDED_FRAMES_MAX;
 use crate::time::WallTime;
 
 /// A row of `ls`. For archived runs this is all that is kept outside the archive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RunSummary {
     pub run_id: RunId,
     pub tag: String,

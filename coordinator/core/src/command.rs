@@ -21,7 +21,7 @@ pub struct CommandBatch {
     /// The term of the proposing leader. If the entry has another term, the whole batch is dropped.
     pub term: Term,
     pub at: LogTime,
-    /// Wall time, for display only.
+    /// Wall time, for display and for the deadlines of pipelines.
     pub wall: WallTime,
     pub commands: Vec<Command>,
 }
@@ -120,11 +120,9 @@ pub enum Command {
         ticket: u64,
         decision: NodeDecision,
     },
-    /// Stores a schedule under its name, or removes it (None). The bytes are opaque to the state
-    /// machine; only the leader's shell reads them.
-    PutSchedule {
-        name: String,
-        definition: Option<Vec<u8>>,
+    /// An alert has been delivered to one recipient or given up, and leaves the outbox.
+    AlertDone {
+        number: u64,
     },
     /// Revokes this member's certificates whose validity starts no later than `until`.
     RevokeMember {
@@ -262,13 +260,11 @@ impl Command {
                 | Command::TestOnly
                 | Command::WorkerSuspended { .. }
                 | Command::Archived { .. }
+                | Command::AlertDone { .. }
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::RevokeMember { member, .. } => member.len(),
-                Command::PutSchedule { name, definition } => {
-                    name.len() + definition.as_ref().map_or(0, Vec::len)
-                }
                 Command::Pipeline { name, change } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),
                 Command::Submit(submit) => submit.estimated_size(),

@@ -119,6 +119,11 @@ pub enum Effect {
         worker: WorkerNo,
     },
     Event(RunEvent),
+    /// A node has started to wait for a user. `apply` itself turns this into an alert.
+    AwaitsApproval {
+ run: RunNo,
+ node: u32,
+ },
     /// The run has ended: write its record, then propose `Archived`.
     Archive {
         run: RunNo,
@@ -143,7 +148,7 @@ impl Effect {
             Effect::Stale { worker } => [7, worker.0.into(), 0],
             Effect::Archive { run } => [8, run.0, 0],
             Effect::Decide { run, node } => [9, run.0, (*node).into()],
-            Effect::Event(_) => return None,
+            Effect::Event(_) | Effect::AwaitsApproval { .. } => return None,
         })
     }
 }

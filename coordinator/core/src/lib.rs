@@ -1,5 +1,6 @@
 //! The coordinator's state machine: the replicated state, its commands, and their effects.
 
+pub mod alerts;
 mod apply;
 pub mod command;
 pub mod deployment;

@@ -28,6 +28,19 @@ impl Constant for u32 {
     }
 }
 
+/// The baseline of a switch must be `false`, because zero cannot be stored.
+impl Constant for bool {
+    const MAX: u64 = 1;
+
+    fn to_u64(self) -> u64 {
+        u64::from(self)
+    }
+
+    fn from_u64(number: u64) -> Self {
+        number != 0
+    }
+}
+
 impl Constant for Span {
     const MAX: u64 = limits::TIME_LIMIT_MAX.0;
 
@@ -127,6 +140,12 @@ constants! {
     28 generated_kib: u32 = (limits::DYNAMIC_SECTIONS_BYTES_MAX >> 10) as u32, baseline 128 << 10;
     29 generated_steps: u32 = limits::PIPELINE_STEPS_MAX as u32, baseline 1_000_000;
     30 pipeline_history: u32 = limits::PIPELINE_HISTORY_MAX, baseline 100;
+    /// The capacity of the outbox, and the failed partitions that a pipeline remembers.
+    31 pending_alerts: u32 = 5_000, baseline 5_000;
+    /// The records of a run log among which an alert looks for failed steps.
+    32 alert_search_records: u32 = 50_000, baseline 50_000;
+    /// Whether the leader has a notifier for all runs. Without one, they need no alerts for it.
+    33 alerts_operator: bool = false, baseline false;
 }
 
 impl Ruleset {

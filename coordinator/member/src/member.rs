@@ -83,6 +83,7 @@ pub struct Member<T, L> {
     pub(crate) snapshots: Snapshots,
     pub(crate) state_hashes: StateHashes,
     pub(crate) levels: RuleLevels,
+    pub(crate) alerts_operator: bool,
     /// Snapshots from a leader that are not in a write yet.
     pub(crate) received_snapshots: Vec<ReceivedSnapshot>,
     /// The snapshot in the current write.
@@ -137,6 +138,7 @@ impl<T, L> Member<T, L> {
             snapshots: Snapshots::new(config.snapshots),
             state_hashes: StateHashes::starting_after(base.index),
             levels: RuleLevels::default(),
+            alerts_operator: false,
             received_snapshots: Vec::new(),
             installing: None,
             installed: None,
@@ -252,6 +254,11 @@ impl<T, L> Member<T, L> {
         change: MembershipChange,
     ) -> Result<ProposalId, MembershipChangeError> {
         self.replica.change_membership(change)
+    }
+
+    /// Sets whether all runs raise alerts for the operator in the terms that this member leads.
+    pub fn set_alerts_operator(&mut self, is_enabled: bool) {
+        self.alerts_operator = is_enabled;
     }
 
     /// Sets the supported levels. A leader keeps the level with which it started.

@@ -17,7 +17,6 @@ use dagmar_runs::archive::{self, ArchiveExtras};
 use dagmar_runs::{RunHistory, index};
 
 use crate::background::archive_mirror::ArchiveMirror;
-use crate::background::notifications;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::{folded_run_log, summary};
 use crate::raft::handle::{DriverHandle, DriverStopped};
@@ -43,7 +42,6 @@ impl Archiver {
         driver: DriverHandle,
     ) -> io::Result<Archiver> {
         let (ended, runs) = unbounded();
-        let ended = notifications::start(driver.clone(), run_sinks.clone(), ended)?;
         let written = BTreeSet::new();
         let work =
             move || ArchiverThread { history, mirror, driver, run_sinks, written }.serve(&runs);

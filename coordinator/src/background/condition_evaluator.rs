@@ -16,29 +16,19 @@ use dagmar_common::value::Value;
 use dagmar_compiler::{
     CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, compile_section,
 };
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, NodeDecision, Payload, StagedPart};
 use dagmar_coordinator_core::effect::Refusal;
-use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest, pending_approvals};
+use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_daemon::panics::isolate;
-use dagmar_integrations::sinks::notifier;
 use dagmar_storage::{BlobSource, StoredItems};
-use serde_json::Value as Json;
 
-use crate::background::leader_state;
-use crate::background::run_sinks::RunSinks;
 use crate::live_runs::{refusal_error, stage};
 use crate::raft::handle::{DriverHandle, DriverStopped};
-
-/// Key prefix of the leader note which records that an approval notification was sent. The run and
-/// the ticket follow.
-const APPROVAL_NOTIFIED_PREFIX: &str = "asked ";
 
 /// Queues of pending evaluations. Their threads start lazily, because few runs have any.
 pub struct Evaluator {
     driver: DriverHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
-    run_sinks: RunSinks,
     queue: Option<Sender<Box<DecisionRequest>>>,
     /// A section can take seconds to compile, which must not delay the conditions of other runs.
     section_queue: Option<Sender<Box<DecisionRequest>>>,
@@ -48,9 +38,8 @@ impl Evaluator {
     pub fn new(
         driver: DriverHandle,
         blobs: Arc<dyn BlobSource + Send + Sync>,
-        run_sinks: RunSinks,
     ) -> Self {
-        Evaluator { driver, blobs, run_sinks, queue: None, section_queue: None }
+        Evaluator { driver, blobs, queue: None, section_queue: None }
     }
 
     pub fn enqueue(&mut self, request: Box<DecisionRequest>) -> io::Result<()> {
@@ -63,9 +52,8 @@ impl Evaluator {
             None => {
                 let (sender, requests) = unbounded();
                 let (driver, blobs) = (self.driver.clone(), self.blobs.clone());
-                let (run_sinks, conditions) =
-                    (self.run_sinks.clone(), ConditionEvaluator::default());
-                let mut work = EvaluatorThread { driver, blobs, run_sinks, conditions };
+                let conditions = ConditionEvaluator::default();
+                let mut work = EvaluatorThread { driver, blobs, conditions };
                 let work = move || work.serve(&requests).unwrap_or_default();
                 let thread = std::thread::Builder::new().name("evaluator".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
@@ -81,7 +69,6 @@ impl Evaluator {
 struct EvaluatorThread {
     driver: DriverHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
-    run_sinks: RunSinks,
     conditions: ConditionEvaluator,
 }
 
@@ -92,52 +79,10 @@ impl EvaluatorThread {
             let batch = std::iter::once(first).chain(requests.try_iter());
             let (mut commands, mut sent) = (Vec::new(), HashSet::new());
             for request in batch {
-                if let DecisionKind::Approval { message } = &request.kind {
-                    let message = message.clone();
-                    // The step still waits for its approval if the notification fails.
-                    isolate(|| self.notify_approval(request, message)).unwrap_or(Ok(()))?;
-                } else {
-                    commands.extend(self.evaluate(&request, &mut sent)?);
-                }
+                                    commands.extend(self.evaluate(&request, &mut sent)?);
             }
             self.driver.propose_all(commands)?;
         }
-        Ok(())
-    }
-
-    /// Notifies the run's and the coordinator's notifiers that a step is waiting for approval,
-    /// unless an earlier leader has done so.
-    fn notify_approval(
-        &self,
-        request: Box<DecisionRequest>,
-        message: String,
-    ) -> Result<(), DriverStopped> {
-        let read = move |state: &State| {
-            let key = format!("{APPROVAL_NOTIFIED_PREFIX}{} {}", request.run.0, request.ticket);
-            if leader_state::notes(state).any(|(existing, _)| existing == key) {
-                return None;
-            }
-            let record = state.run(request.run)?.record();
-            let pending = pending_approvals(state, request.run);
-            let path = pending.into_iter().find(|approval| approval.matches(&request))?.path;
-            Some((record, path, key))
-        };
-        let Some((record, path, key)) = self.driver.read(read)? else { return Ok(()) };
-        let notifiers = self.run_sinks.notifiers(&record.run_id, &record.context);
-        if notifiers.is_empty() {
-            return Ok(());
-        }
-        self.driver.propose_all(
-            self.driver
-                .read(|state| leader_state::cleanup_commands(state, APPROVAL_NOTIFIED_PREFIX))?,
-        )?;
-        let message = notifier::approval_message(&record.run_id, &path, &message);
-        let driver = self.driver.clone();
-        self.run_sinks.notify(&record.run_id, notifiers, message, move || {
-            if let Err(error) = leader_state::write(&driver, &key, &Json::Null) {
-                tracing::debug!("the next leader may repeat the notification for {path}: {error}");
-            }
-        });
         Ok(())
     }
 

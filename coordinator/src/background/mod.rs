@@ -3,8 +3,6 @@
 pub mod archive_mirror;
 pub(crate) mod archiver;
 pub mod condition_evaluator;
-pub(crate) mod leader_state;
-pub(crate) mod notifications;
 pub(crate) mod retention;
 pub mod run_sinks;
 pub(crate) mod tombstones;

@@ -1,10 +1,11 @@
 //! Background deliveries of notifications and ended runs to their sinks.
 
+mod alerts;
 mod queues;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
+pub use alerts::{AlertDispatcher, AlertMode, LocalAlerts};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
@@ -15,7 +16,6 @@ use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::logs::{LogReader, NoLogs};
 use queues::{Delivery, DeliveryQueues, QueueKey};
-use serde_json::Value as Json;
 
 use crate::quarantine::Quarantine;
 
@@ -27,6 +27,7 @@ pub struct RunSinks {
     locate_blob: Arc<BlobLocator>,
     logs: Arc<dyn LogReader>,
     queues: DeliveryQueues,
+    alerts: AlertMode,
 }
 
 impl RunSinks {
@@ -34,7 +35,12 @@ impl RunSinks {
         let locate_blob =
             Arc::new(|_| Err(Error::new(Code::NotFound, "no artifact store is configured")));
         let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
-        RunSinks { destinations, quarantine, locate_blob, logs: Arc::new(NoLogs), queues }
+        let alerts = AlertMode::Cluster { ui_url: None };
+        RunSinks { destinations, quarantine, locate_blob, logs: Arc::new(NoLogs), queues, alerts }
+    }
+
+    pub fn with_alerts(self, alerts: AlertMode) -> RunSinks {
+        RunSinks { alerts, ..self }
     }
 
     /// Lets sinks read the artifacts and the metrics of runs.
@@ -46,38 +52,6 @@ impl RunSinks {
         &self.destinations
     }
 
-    /// The notifier of a run with this context, and that of the coordinator.
-    pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination> {
-        if context.reproduction.is_some() {
-            return Vec::new();
-        }
-        let of_run = self.select(SinkKind::Notifier, run, context);
-        of_run.into_iter().chain(self.destinations.default_notifier()).collect()
-    }
-
-    /// Sends a notification about a run, and calls `on_delivered` when all notifiers have accepted
-    /// it.
-    pub fn notify(
-        &self,
-        run: &RunId,
-        notifiers: Vec<Destination>,
-        message: Json,
-        on_delivered: impl Fn() + Send + Sync + 'static,
-    ) {
-        let shared = Arc::new((message, AtomicUsize::new(notifiers.len()), on_delivered));
-        for notifier in notifiers {
-            let shared = shared.clone();
-            self.enqueue(Some(run), notifier, move |sink| {
-                let (message, remaining, on_delivered) = &*shared;
-                sink.notify(message)?;
-                if remaining.fetch_sub(1, Ordering::AcqRel) == 1 {
-                    on_delivered();
-                }
-                Ok(())
-            });
-        }
-    }
-
     /// Notifies the coordinator's notifier of an event that belongs to no run.
     pub fn notify_event(&self, event: &str, text: &str) {
         let Some(destination) = self.destinations.default_notifier() else { return };
@@ -85,7 +59,7 @@ impl RunSinks {
         self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
 
-    /// Sends an archived run to its sinks. Its notifier was served before the archive existed.
+    /// Sends an archived run to its sinks. Its notifier is served from the outbox of alerts.
     pub fn deliver(&self, history: &RunHistory, record: &RunRecord) {
         // A reproduction is a check, which must not look like a new result.
         if record.context.reproduction.is_some() {

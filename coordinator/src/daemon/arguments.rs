@@ -9,6 +9,7 @@ use dagmar_common::lease::parse_lost_after;
 use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
+use dagmar_integrations::WebUrl;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 
@@ -35,6 +36,9 @@ pub struct CoordinatorArguments {
     /// Set it if that address does not belong to this machine, for example behind NAT.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address, global = true)]
     pub advertise: Option<Address>,
+    /// URL of the web UI, for the links in alerts [default: this coordinator's address]
+    #[arg(long, value_name = "URL", value_parser = WebUrl::parse, global = true)]
+    pub ui_url: Option<WebUrl>,
     /// Remove finished runs and their logs after this time, such as 30d [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
     pub keep_runs: Option<Span>,

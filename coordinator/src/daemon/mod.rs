@@ -37,7 +37,7 @@ use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
 use crate::background::retention::Sweeper;
-use crate::background::run_sinks::RunSinks;
+use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::grpc::access::AccessGrpc;
 use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
@@ -151,7 +151,8 @@ fn run_daemon(
     let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime.handle())?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
-        .with_stores(blobs.locator(), output.clone());
+        .with_stores(blobs.locator(), output.clone())
+        .with_alerts(AlertMode::Cluster { ui_url: Some(ui_url(arguments, address).into()) });
     let config = CoordinatorConfig {
         initial_log,
         peers: members.as_ref().map(ClusterMember::parts),
@@ -384,6 +385,16 @@ fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> 
         listeners.push(bind(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))?.1);
     }
     Ok((address, listeners))
+}
+
+/// The URL at which the readers of an alert find the web UI.
+fn ui_url(arguments: &CoordinatorArguments, address: SocketAddr) -> String {
+    if let Some(url) = &arguments.ui_url {
+        return url.as_str().to_owned();
+    }
+    // Plain HTTP is served only on loopback.
+    let external = external_address(arguments.advertise.as_ref(), address);
+    external.map_or_else(|| format!("http://{address}"), |external| format!("https://{external}"))
 }
 
 /// The address for other machines; `None` if only this machine is served.

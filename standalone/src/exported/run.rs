@@ -365,7 +365,10 @@ impl ExportedRun {
         if run_log.record.context.catalog_address().is_some() {
             let _ = records.download_artifacts(&self.store);
         }
-        archiving::archive(&self.project, &process.live, run_log, None)
+        let mut completed = archiving::archive(&self.project, &process.live, run_log, None)?;
+        let notified = crate::run_sinks::notify(&self.project, &self.submission.run);
+        completed.warnings.extend(notified.err().map(archiving::undelivered_warning));
+        Ok(completed)
     }
 }
 

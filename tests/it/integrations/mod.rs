@@ -1,5 +1,6 @@
 //! Notifiers, trackers, databases and schedulers.
 
+pub mod alerts;
 pub mod deliveries;
 pub mod destinations;
 pub mod mlflow;

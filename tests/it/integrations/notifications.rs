@@ -35,7 +35,8 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
             let _ = sender.send(serde_json::from_slice(&body).expect("it is JSON"));
             let status = statuses.get(index).or(statuses.last()).expect("there is one");
             let response = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
-            connection.get_mut().write_all(response.as_bytes()).expect("the client waits");
+            // The client may have been killed.
+            let _ = connection.get_mut().write_all(response.as_bytes());
         }
     });
     (url, bodies)
@@ -73,19 +74,15 @@ fn a_webhook_is_notified_of_a_pending_approval() {
     let body = bodies.recv().expect("a notification arrives");
     assert_eq!((&body["event"], &body["step"]), (&"approval.requested".into(), &"sure".into()));
     assert_eq!(body["text"], "r is waiting for approval: Ship it? (dagmar approve r/sure)");
-    // A restarted coordinator does not send the notification again.
-    wait_until("the log has the note", || {
-        let mut grep = std::process::Command::new("grep");
-        grep.args(["-rqa", "note asked"]).arg(cluster.project.path("c"));
-        grep.status().expect("there is a grep").success().then_some(())
-    });
-    // Written is not yet durable, but a later entry that is acknowledged proves that.
-    cluster.project.write("idle.yaml", "steps: {a: {command: echo, resources: {cpus: 999}}}");
-    assert_eq!(cluster.dagmar(&["run", "idle.yaml", "--detach"]).code, Some(0));
+    // One queue delivers in order, and records a delivery before it starts the next.
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "s", "--detach"]).code, Some(0));
+    assert_eq!(bodies.recv().expect("a notification arrives")["run"]["run_id"], "s");
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
-    assert_eq!(bodies.recv().expect("a notification arrives")["event"], "run.ended");
+    // The restarted coordinator does not repeat the first notification.
+    let next = bodies.iter().find(|body| body["run"]["run_id"] == "r");
+    assert_eq!(next.expect("a notification arrives")["event"], "run.ended");
 }
 
 #[test]

@@ -1,48 +1,71 @@
 //! Notifications: their messages, and one attempt to deliver them to a webhook or a plugin.
 
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::RunId;
+use dagmar_common::alert::{Alert, AlertPartition, AlertSubject, StepFailures};
+use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_common::graph::AlertEvent;
 use dagmar_common::plugin::Plugin;
+use dagmar_common::record::RunSummary;
+use dagmar_common::record::display::{format_count, format_span_short, run_status_label};
 use dagmar_common::record::json::{JsonWriter, write_summary};
-use dagmar_common::record::{
-    NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, display, unfold,
-};
 use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::subprocess;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value as Json, json};
 
 use super::{EndedRun, RunSink};
 use crate::plugin::{PluginCall, PluginOperation};
 use crate::{WebUrl, webhook};
 
-/// How many failed steps a notification lists.
-const LISTED_FAILURES_MAX: usize = 10;
-
-/// Whether the run's notifier is configured to report this status.
-pub fn should_notify(status: RunStatus, context: &RunContext) -> bool {
-    context
-        .notifier
-        .as_ref()
-        .is_some_and(|notifier| !notifier.failures_only || status != RunStatus::Succeeded)
-}
+/// The characters to escape in one segment of a route of the web UI.
+const ROUTE_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 #[derive(Debug)]
 pub(crate) enum Notifier {
-    Webhook(WebUrl),
+    Webhook(WebUrl, MessageFormat),
     Plugin(Plugin),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageFormat {
+    Json,
+    Slack,
+}
+
+impl MessageFormat {
+    /// Splits `slack:` or `json:` from the start of a notifier's definition.
+    pub fn split(target: &str) -> (Option<MessageFormat>, &str) {
+        match target.split_once(':') {
+            Some(("slack", url)) => (Some(MessageFormat::Slack), url),
+            Some(("json", url)) => (Some(MessageFormat::Json), url),
+            _ => (None, target),
+        }
+    }
+
+    pub fn default_for(url: &WebUrl) -> MessageFormat {
+        // Other paths there start workflows, which read the fields of any JSON.
+        let is_slack = url.as_str().starts_with("https://hooks.slack.com/services/");
+        if is_slack { MessageFormat::Slack } else { MessageFormat::Json }
+    }
+}
+
 impl RunSink for Notifier {
+    /// Reports the end of an exported run, which has no coordinator and so no outbox.
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
-        let summary = RunSummary::of(run.record, run.pipeline);
-        let failed = match summary.counts.failed {
-            0 => Vec::new(),
-            _ => failed_steps((run.entries)())?,
+        let summary = Box::new(RunSummary::of(run.record, run.pipeline));
+        let failures = match summary.counts.failed {
+            0 => StepFailures::default(),
+            _ => StepFailures::find((run.entries)().map_while(Result::ok)),
         };
-        self.notify(&run_ended_message(&summary, &failed)).map_err(|error| {
-            error.with_help("dagmar lint -c FILE    to show the configured notifier")
-        })
+        let partition = run.record.context.partition.as_ref();
+        let alert = Alert {
+            id: format!("{}-{}", summary.run_id, summary.generation),
+            time: summary.ended_at.unwrap_or_default(),
+            pipeline: run.pipeline.to_owned(),
+            version: None,
+            partition: partition.map(|it| AlertPartition::Key(it.key.clone())),
+            subject: AlertSubject::Ended { summary, failures },
+        };
+        self.notify(&alert_message(&alert, None, None))
     }
 
     fn notify(&self, event: &Json) -> Result<(), Error> {
@@ -55,9 +78,12 @@ impl RunSink for Notifier {
                 };
                 call.send(subprocess::command).map(drop).map_err(|error| error.to_string())
             }
-            // The address can be a secret, so the reason does not name it.
-            Notifier::Webhook(url) => webhook::send(url.as_str(), &[], event)
-                .map_err(|reason| format!("webhook error: {reason}")),
+            Notifier::Webhook(url, format) => {
+                let slack = (*format == MessageFormat::Slack).then(|| slack_message(event));
+                // The address can be a secret, so the reason does not name it.
+                webhook::send(url.as_str(), &[], slack.as_ref().unwrap_or(event))
+                    .map_err(|reason| format!("webhook error: {reason}"))
+            }
         };
         sent.map_err(|reason| {
             Error::new(Code::Unreachable, format!("cannot send a notification: {reason}"))
@@ -65,64 +91,156 @@ impl RunSink for Notifier {
     }
 }
 
-/// The message that a step waits for an approval.
-pub fn approval_message(run: &RunId, path: &str, prompt: &str) -> Json {
-    let path = format_step_path(path);
-    let command = format!("dagmar approve {}", shell_quote(&format!("{run}/{path}")));
-    let text = match prompt {
-        "" => format!("{run} is waiting for approval: {command}"),
-        prompt => format!("{run} is waiting for approval: {prompt} ({command})"),
-    };
-    json!({
-        "event": "approval.requested",
-        "text": text,
-        "run": { "run_id": run.as_str() },
-        "step": path,
-        "question": prompt,
-    })
-}
-
-/// The message of an event that belongs to no run.
+/// The message of an event that is not an alert of a pipeline.
 pub fn event_message(event: &str, text: &str) -> Json {
     json!({ "event": event, "text": text })
 }
 
-/// The paths of failed steps, except composites.
-pub fn failed_steps(
-    entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
-) -> Result<Vec<String>, Error> {
-    let mut failed = Vec::new();
-    let is_failed = |node: &NodeRecord| node.status == NodeStatus::Failed && node.frame_count == 0;
-    for entry in entries {
-        if failed.len() == LISTED_FAILURES_MAX {
-            break;
+/// The JSON of an alert. `rule` is the event of the rule under `notify` that asked for it.
+pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
+    let (kind, name) = alert.run().map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
+    let route = format!("#/{kind}/{}", utf8_percent_encode(name, ROUTE_SEGMENT));
+    let mut message = json!({
+        "id": alert.id,
+        "text": alert_text(alert, rule),
+        "time": alert.time.rfc3339(),
+        "pipeline": alert.pipeline,
+        "version": alert.version,
+        "partition": alert.partition_key(),
+        "run": alert.run().map(|run| json!({ "run_id": run.as_str() })),
+        "step": null,
+        "error": null,
+        "url": ui_url.map(|base| format!("{}/{route}", base.trim_end_matches('/'))),
+    });
+    let event = match &alert.subject {
+        AlertSubject::Ended { summary, failures } => {
+            let failed: Vec<String> = failures.steps.iter().map(|it| format_step_path(it)).collect();
+            message["run"] = summary_json(summary);
+            message["step"] = json!(failed.first());
+            message["error"] =
+                json!([&failures.error, &summary.reason].into_iter().find(|it| !it.is_empty()));
+            message["failed"] = json!(failed);
+            "run.ended"
         }
-        unfold(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = entry
-                && is_failed(&node)
-                && failed.len() < LISTED_FAILURES_MAX
-            {
-                failed.push(format_step_path(&node.path));
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
-    Ok(failed)
+        AlertSubject::Approval { step, question, .. } => {
+            message["step"] = json!(format_step_path(step));
+            message["question"] = json!(question);
+            "approval.requested"
+        }
+        AlertSubject::Late { .. } => AlertEvent::Late.as_str(),
+        AlertSubject::NotStarted { scheduled, waits_for, .. } => {
+            message["scheduled_time"] = json!(scheduled.rfc3339_seconds());
+            message["waits_for"] = json!(waits_for);
+            AlertEvent::Late.as_str()
+        }
+        AlertSubject::Missed { first, count } => {
+            message["scheduled_time"] = json!(first.rfc3339_seconds());
+            message["count"] = json!(count);
+            AlertEvent::Missed.as_str()
+        }
+    };
+    message["event"] = json!(rule.map_or(event, AlertEvent::as_str));
+    message
 }
 
-/// The message that a run has ended. Chat services display its `text` field.
-pub fn run_ended_message(summary: &RunSummary, failed: &[String]) -> Json {
-    let mut text = format!("{} {}", summary.run_id, display::run_status_label(summary.status));
-    if let Some(ended) = summary.ended_at {
-        text +=
-            &format!(" after {}", display::format_span_short(ended.since(summary.submitted_at)));
+/// An alert in one line.
+pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
+    let pipeline = &alert.pipeline;
+    match &alert.subject {
+        AlertSubject::Ended { summary, failures } => {
+            let mut text = format!("{} {}", summary.run_id, run_status_label(summary.status));
+            if let Some(ended) = summary.ended_at {
+                text += &format!(" after {}", format_span_short(ended.since(summary.submitted_at)));
+            }
+            if !failures.steps.is_empty() {
+                let steps: Vec<_> = failures.steps.iter().map(|it| format_step_path(it)).collect();
+                text += &format!(": {}", steps.join(", "));
+            }
+            match rule {
+                Some(AlertEvent::Recovery) => format!("{pipeline} has recovered: {text}"),
+                _ => text,
+            }
+        }
+        AlertSubject::Approval { run, step, question } => {
+            let step = shell_quote(&format!("{run}/{}", format_step_path(step)));
+            match question.as_str() {
+                "" => format!("{run} is waiting for approval: dagmar approve {step}"),
+                _ => format!("{run} is waiting for approval: {question} (dagmar approve {step})"),
+            }
+        }
+        AlertSubject::Late { run, deadline, is_queued } => {
+            let (state, deadline) =
+                (if *is_queued { "queued" } else { "running" }, format_span_short(*deadline));
+            format!("{run} is late: still {state} at its deadline of {deadline}")
+        }
+        AlertSubject::NotStarted { scheduled, deadline, waits_for } => format!(
+            "{pipeline} is late: the run scheduled for {} has not started within {}; it waits for \
+             {waits_for}",
+            scheduled.rfc3339_seconds(),
+            format_span_short(*deadline),
+        ),
+        AlertSubject::Missed { first, count } => format!(
+            "{pipeline} missed {}, starting at {}",
+            format_count((*count).into(), "scheduled run"),
+            first.rfc3339_seconds(),
+        ),
     }
-    if !failed.is_empty() {
-        text += &format!(": {}", failed.join(", "));
-    }
-    let mut run = JsonWriter::new(Vec::new());
-    let run = write_summary(&mut run, summary).and_then(|()| run.finish());
+}
+
+fn summary_json(summary: &RunSummary) -> Json {
+    let mut json = JsonWriter::new(Vec::new());
+    let bytes = write_summary(&mut json, summary).and_then(|()| json.finish());
     // Writing into memory does not fail.
-    let run: Json = serde_json::from_slice(&run.unwrap_or_default()).unwrap_or_default();
-    json!({"event": "run.ended", "text": text, "run": run, "failed": failed})
+    serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+}
+
+/// A message as Slack's incoming webhooks take it.
+fn slack_message(message: &Json) -> Json {
+    let field = |name: &str| message[name].as_str().map(escape_for_slack);
+    let mut lines = vec![format!("*{}*", field("text").unwrap_or_default())];
+    lines.extend(field("error").map(|error| format!("```{error}```")));
+    let details = [
+        field("pipeline").filter(|name| !name.is_empty()).map(|name| format!("pipeline {name}")),
+        message["version"].as_u64().map(|version| format!("version {version}")),
+        field("partition").map(|key| format!("partition {key}")),
+        field("url").map(|url| format!("<{url}|Open in Dagmar>")),
+        field("id").map(|id| format!("alert {id}")),
+    ];
+    lines.push(details.into_iter().flatten().collect::<Vec<_>>().join(" · "));
+    json!({ "text": lines.join("\n").trim_end(), "unfurl_links": false, "unfurl_media": false })
+}
+
+/// Keeps the output of a step from mentioning users, disguising links or ending a code block.
+fn escape_for_slack(text: &str) -> String {
+    let text = escape_invisible(text).replace('&', "&amp;");
+    text.replace('<', "&lt;").replace('>', "&gt;").replace("```", "'''")
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::RunId;
+    use dagmar_common::time::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn a_slack_message_escapes_untrusted_text_and_links_to_the_run() {
+        let (run, question) = (RunId::new("r"), "<!channel> & ```".to_owned());
+        let alert = Alert {
+            id: "1".into(),
+            time: WallTime(0),
+            pipeline: "nightly".into(),
+            version: Some(3),
+            partition: Some(AlertPartition::Key("2026-12-01".into())),
+            subject: AlertSubject::Approval { run, step: "ok".into(), question },
+        };
+        let message = alert_message(&alert, Some(AlertEvent::Approval), Some("https://ui/"));
+        assert_eq!(message["event"], "approval");
+        assert_eq!(
+            slack_message(&message)["text"],
+            "*r is waiting for approval: &lt;!channel&gt; &amp; ''' (dagmar approve r/ok)*\n\
+             pipeline nightly · version 3 · partition 2026-12-01 · \
+             <https://ui/#/run/r|Open in Dagmar> · alert 1"
+        );
+    }
 }

@@ -1,6 +1,7 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
 mod admission;
+mod alerts;
 mod decisions;
 mod outcomes;
 mod pipelines;
@@ -57,6 +58,7 @@ impl State {
         let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
         self.run_agendas(entry, remaining, out);
         self.after_runs_ended(entry, out);
+        self.raise_alerts(entry, out);
         self.settle_pipelines(entry);
         // 6. Schedule, once.
         self.schedule(entry, out);
@@ -111,7 +113,9 @@ impl State {
             }
             Command::Pipeline { name, change } => self.on_pipeline_change(entry, &name, *change),
             Command::RevokeMember { member, until } => self.on_revoke_member(&member, until),
-            Command::PutSchedule { name, definition } => self.on_put_schedule(&name, definition),
+            Command::AlertDone { number } => {
+ self.alerts.remove(number);
+ Reply::Done }
         }
     }
 

@@ -47,7 +47,7 @@ impl State {
             PipelineChange::UpdateBackfill { id, state } => {
                 return self.update_backfill(name, id, state);
             }
-            PipelineChange::Tick(tick) => return Ok(self.on_tick(name, tick)),
+            PipelineChange::Tick(tick) => return Ok(self.on_tick(entry, name, tick)),
             PipelineChange::Remove => self.deployments.remove(name).map(|pipeline| {
                 pipeline.queued.keys().for_each(|run| self.cancel_number(*run, "pipeline removed"));
             }),
@@ -119,11 +119,12 @@ impl State {
         Ok(Reply::Created(number.unwrap_or_default().into()))
     }
 
-    fn on_tick(&mut self, name: &str, tick: ScheduleTick) -> Reply {
+    fn on_tick(&mut self, entry: EntryContext, name: &str, tick: ScheduleTick) -> Reply {
         let seen = Some((tick.version, tick.previous_next_time));
         if self.deployments.get(name).map(|it| (it.current, it.next_time)) != seen {
             return Reply::Dropped;
         }
+        self.alert_tick(entry, name, &tick);
         self.deployments.change(name, |pipeline, last_ticket| {
             for (time, partition) in tick.times {
                 pipeline.on_event(TriggerEvent::Time(time), partition, last_ticket);

@@ -19,15 +19,6 @@ use crate::state::{RunLocation, State};
 use crate::stored;
 
 impl State {
-    /// Stores or removes a schedule.
-    pub(super) fn on_put_schedule(&mut self, name: &str, definition: Option<Vec<u8>>) -> Reply {
-        match definition {
-            Some(definition) => drop(self.schedules.insert(name.into(), definition.into())),
-            None => drop(self.schedules.remove(name)),
-        }
-        Reply::Done
-    }
-
     pub(super) fn on_submit(
         &mut self,
         entry: EntryContext,

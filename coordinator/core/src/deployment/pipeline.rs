@@ -11,6 +11,7 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
 use super::{Backfill, BackfillState};
+use crate::alerts::OpenFailures;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeployedPipeline {
@@ -39,6 +40,7 @@ pub struct DeployedPipeline {
     pub due: VecDeque<DueRun>,
     pub backfills: BTreeMap<u64, Backfill>,
     pub last_run: Option<PipelineRun>,
+    pub(crate) failures: OpenFailures,
     /// The runs that have been admitted and have not ended.
     pub(crate) active: BTreeMap<RunNo, AdmittedRun>,
     /// Runs that exist and wait for admission. They go before all due runs.

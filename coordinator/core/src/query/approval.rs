@@ -8,7 +8,6 @@ use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, display};
 use dagmar_common::step_path::format_step_reference;
 
-use super::decision::DecisionRequest;
 use crate::command::{Command, NodeDecision};
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -23,11 +22,6 @@ pub struct PendingApproval {
 }
 
 impl PendingApproval {
-    /// Whether the decision request belongs to this step.
-    pub fn matches(&self, request: &DecisionRequest) -> bool {
-        (self.run, self.ticket) == (request.run, request.ticket)
-    }
-
     pub fn decision_command(&self, decision: ApprovalDecision) -> Command {
         let node_decision = NodeDecision::Approval(decision);
         Command::Decided {

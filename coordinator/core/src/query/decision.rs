@@ -37,7 +37,7 @@ pub enum DecisionKind {
         /// The value of `failure()`.
         has_failed: bool,
     },
-    /// A user's decision; the leader only sends notifications.
+    /// A user's decision, for which the leader does nothing.
     Approval { message: String },
     /// The items of a map that does not simply iterate over a list in the state.
     Items(ItemsRequest),

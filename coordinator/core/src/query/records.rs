@@ -89,6 +89,23 @@ impl<'a> NodeRecords<'a> {
         let root = FrameCursor::new(location, SectionNo(0), Arc::default());
         NodeRecords { state, run, running, stack: vec![Level::Frame(root)] }
     }
+
+    /// Leaves out the contents of the composites and frames that have not failed.
+    pub(crate) fn within_failures(mut self) -> impl Iterator<Item = RunLogEntry> + 'a {
+        iter::from_fn(move || {
+            let entry = self.next()?;
+            // An entry with contents has just opened a level for them.
+            let status = match (&entry, self.stack.last()) {
+                (RunLogEntry::Node(node), Some(Level::Composite(_))) => node.status,
+                (RunLogEntry::Frame(frame), _) => frame.status,
+                _ => return Some(entry),
+            };
+            if status != NodeStatus::Failed {
+                self.stack.pop();
+            }
+            Some(entry)
+        })
+    }
 }
 
 impl Iterator for NodeRecords<'_> {

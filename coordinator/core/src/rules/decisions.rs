@@ -36,9 +36,10 @@ impl RunTurn<'_> {
         self.request_decision(row);
     }
 
-    /// Makes an approval node wait for a user. The request lets the leader send notifications.
+    /// Makes an approval node wait for a user.
     pub(super) fn await_approval(&mut self, row: u32) {
         self.run.awaiting_approval.insert(row);
+        self.out.effects.push(Effect::AwaitsApproval { run: self.run.number, node: row });
         self.request_decision(row);
         self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }

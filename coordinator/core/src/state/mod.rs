@@ -31,6 +31,7 @@ use staging::Staging;
 use timer::Timers;
 use worker::{LeaderEpoch, Workers};
 
+use crate::alerts::Alerts;
 use crate::deployment::Deployments;
 use crate::effect::mix_hash;
 use crate::placement::Scheduler;
@@ -59,8 +60,7 @@ pub struct State {
     pub(crate) scheduler: Scheduler,
     /// Removed members by name; their certificates issued up to this time are revoked.
     pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
-    /// Schedules by name.
-    pub(crate) schedules: BTreeMap<Arc<str>, Arc<[u8]>>,
+    pub(crate) alerts: Alerts,
     pub(crate) deployments: Deployments,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
@@ -126,7 +126,7 @@ impl State {
             staging: Staging::default(),
             scheduler: Scheduler::default(),
             revocations: BTreeMap::new(),
-            schedules: BTreeMap::new(),
+            alerts: Alerts::default(),
             deployments: Deployments::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),
@@ -165,7 +165,8 @@ impl State {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
         let lease_deadlines =
             workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
-        lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
+        let timers = self.timers.earliest().into_iter().chain(self.alerts.next_deadline(self.time));
+        lease_deadlines.chain(timers).chain(self.scheduler.recheck_at).min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.
@@ -185,9 +186,8 @@ impl State {
         self.revocations.iter().map(|(member, until)| (&**member, *until))
     }
 
-    /// The schedules: their names and stored definitions.
-    pub fn schedules(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<[u8]>)> {
-        self.schedules.iter()
+    pub fn alerts(&self) -> &Alerts {
+        &self.alerts
     }
 
     pub fn deployments(&self) -> &Deployments {

@@ -9,6 +9,7 @@ use dagmar_common::scope::Scope;
 
 use super::basic_types::{encoded, fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
+use crate::alerts::Alerts;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
@@ -78,6 +79,7 @@ numbered!(EndReason {
     BindError = 23,
 });
 
+encoded!(Alerts);
 encoded!(DeploymentRows, PipelineRefusal);
 
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });

@@ -44,7 +44,7 @@ impl State {
             staging: self.staging.freeze(),
             scheduler: self.scheduler.freeze(),
             revocations: self.revocations.clone(),
-            schedules: self.schedules.clone(),
+            alerts: self.alerts.clone(),
             deployments: self.deployments.freeze(),
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
@@ -156,7 +156,7 @@ impl Pack for State {
         self.run_queue.pack(writer);
         self.ruleset.pack(writer);
         self.revocations.pack(writer);
-        self.schedules.pack(writer);
+        self.alerts.pack(writer);
         self.file_holders.pack(writer);
         self.deployments.rows.pack(writer);
     }
@@ -182,7 +182,7 @@ impl Pack for State {
         state.run_queue = Pack::unpack(reader)?;
         state.ruleset = Pack::unpack(reader)?;
         state.revocations = Pack::unpack(reader)?;
-        state.schedules = Pack::unpack(reader)?;
+        state.alerts = Pack::unpack(reader)?;
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Deployments::from_rows(Pack::unpack(reader)?);
         Ok(state)

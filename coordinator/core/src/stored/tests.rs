@@ -49,7 +49,7 @@ fn batch_with_all_commands() -> CommandBatch {
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
-        Command::PutSchedule { name: "nightly".into(), definition: Some(vec![1, 2, 3]) },
+        Command::AlertDone { number: 300 },
         Command::RevokeMember { member: "anna@laptop".into(), until: WallTime(-7) },
         Command::TestOnly,
     ]);

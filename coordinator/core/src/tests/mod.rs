@@ -1,5 +1,6 @@
 //! Tests of the whole state machine: a small test language, worked examples, and a model.
 
+mod alerts;
 mod arguments;
 mod avoidance;
 mod bounds;

@@ -17,6 +17,8 @@ const BACKOFFS: [Duration; 5] = [
     Duration::from_secs(600),
     Duration::from_secs(3600),
 ];
+/// The longest backoff of a delivery that has no attempt limit.
+const ENDLESS_BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The queue capacity per destination. Further deliveries are dropped with a warning.
 const QUEUE_CAPACITY: usize = 10_000;
 /// With this many queues, further URLs of runs share one for each host. Submitters can invent any
@@ -47,6 +49,7 @@ pub struct Delivery {
     run: Option<RunId>,
     attempt: DeliveryFn,
     failures: usize,
+    is_endless: bool,
 }
 
 impl DeliveryQueues {
@@ -115,7 +118,12 @@ impl DeliveryQueues {
 
 impl Delivery {
     pub fn new(run: Option<RunId>, attempt: DeliveryFn) -> Delivery {
-        Delivery { run, attempt, failures: 0 }
+        Delivery { run, attempt, failures: 0, is_endless: false }
+    }
+
+    /// A delivery without an attempt limit: `attempt` gives up by returning `Ok`.
+    pub fn until_done(run: Option<RunId>, attempt: DeliveryFn) -> Delivery {
+        Delivery { is_endless: true, ..Delivery::new(run, attempt) }
     }
 
     /// Returns the delay before the next attempt, if there is to be one.
@@ -128,7 +136,10 @@ impl Delivery {
                 return None;
             }
         };
-        let backoff = BACKOFFS.get(self.failures).copied();
+        let mut backoff = BACKOFFS.get(self.failures).copied();
+        if self.is_endless {
+            backoff = Some(backoff.unwrap_or(Duration::MAX).min(ENDLESS_BACKOFF_MAX));
+        }
         self.failures += 1;
         match backoff {
             Some(backoff) => {

@@ -21,6 +21,7 @@ pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
 use crate::background::condition_evaluator::Evaluator;
+use crate::background::run_sinks::AlertDispatcher;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{DriverInput, StateRead, WatchFilter};
@@ -54,6 +55,7 @@ pub struct DriverParts<L> {
     /// Archives ended runs; None if the owner of the coordinator does that.
     pub archiver: Option<Archiver>,
     pub evaluator: Evaluator,
+    pub alerts: AlertDispatcher,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,
@@ -212,7 +214,7 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, disk, snapshots, archiver, evaluator, transport, .. } =
+        let DriverParts { member, disk, snapshots, archiver, evaluator, alerts, transport, .. } =
             &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
@@ -227,6 +229,10 @@ impl<L: WorkerTransport> Driver<L> {
                         self.watchers.publish(event);
                         self.counters.count(event);
                     }
+                }
+                let role_state = member.role_state();
+                if role_state.role == RaftRole::Leader && role_state.term == entry.position.term {
+                    alerts.on_applied(role_state.term, member.state().alerts());
                 }
             }
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
@@ -269,6 +275,7 @@ impl<L: WorkerTransport> Driver<L> {
                 tracing::debug!(?role_state, "role changed");
                 if role_state.role != RaftRole::Leader {
                     transport.close_all();
+alerts.on_leadership_lost();
                 }
             }
             MemberOutput::ToPeer(message) => self.send(message),

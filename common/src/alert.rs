@@ -1,0 +1,123 @@
+//! Alerts: what happened to a run or a pipeline, with everything that a message says about it.
+//!
+//! An alert is self-contained, because its run may be archived or removed before it is delivered.
+
+use bincode::{Decode, Encode};
+
+use crate::graph::Partitioning;
+use crate::ids::RunId;
+use crate::partition::{Calendar, PartitionNo};
+use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
+use crate::time::{Span, WallTime};
+
+/// How many failed steps an alert lists.
+const LISTED_FAILURES_MAX: usize = 10;
+/// The limit of each text that comes from a submitter or a step.
+const TEXT_BYTES_MAX: usize = 1_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Alert {
+    /// The same in every delivery, whichever leader makes it.
+    pub id: String,
+    pub time: WallTime,
+    pub pipeline: String,
+    /// The version of a deployed pipeline.
+    pub version: Option<u32>,
+    pub partition: Option<AlertPartition>,
+    pub subject: AlertSubject,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum AlertPartition {
+    Key(String),
+    /// A partition without a run. `apply` has no calendar with which to name it.
+    Numbered(Partitioning, PartitionNo),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum AlertSubject {
+    Ended { summary: Box<RunSummary>, failures: StepFailures },
+    Approval { run: RunId, step: String, question: String },
+    Late { run: RunId, deadline: Span, is_queued: bool },
+    /// A scheduled time has no run at its deadline.
+    NotStarted { scheduled: WallTime, deadline: Span, waits_for: String },
+    Missed { first: WallTime, count: u32 },
+}
+
+/// The first failed steps of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct StepFailures {
+    /// Dot paths.
+    pub steps: Vec<String>,
+    /// The last line of output of the first step, or else the reason for its failure.
+    pub error: String,
+}
+
+impl Alert {
+    pub fn run(&self) -> Option<&RunId> {
+        match &self.subject {
+            AlertSubject::Ended { summary, .. } => Some(&summary.run_id),
+            AlertSubject::Approval { run, .. } | AlertSubject::Late { run, .. } => Some(run),
+            AlertSubject::NotStarted { .. } | AlertSubject::Missed { .. } => None,
+        }
+    }
+
+    pub fn partition_key(&self) -> Option<String> {
+        match self.partition.as_ref()? {
+            AlertPartition::Key(key) => Some(key.clone()),
+            AlertPartition::Numbered(partitioning, number) => {
+                Some(Calendar::new(partitioning).ok()?.key(*number))
+            }
+        }
+    }
+}
+
+impl StepFailures {
+    /// Searches a run log. A composite is named only if no failed step is found.
+    pub fn find(entries: impl Iterator<Item = RunLogEntry>) -> StepFailures {
+        let nodes = entries.flat_map(|entry| match entry {
+            RunLogEntry::Node(node) => vec![node],
+            RunLogEntry::Repeated(repeated) if repeated.status == NodeStatus::Failed => {
+                repeated.unfold().take(LISTED_FAILURES_MAX).flat_map(|(_, nodes)| nodes).collect()
+            }
+            _ => Vec::new(),
+        });
+        let (mut steps, mut composite) = (Vec::new(), None);
+        for node in nodes.filter(|node| node.status == NodeStatus::Failed) {
+            if node.frame_count == 0 {
+                steps.push(node);
+            } else {
+                composite = Some(node);
+            }
+            if steps.len() == LISTED_FAILURES_MAX {
+                break;
+            }
+        }
+        if steps.is_empty() {
+            steps.extend(composite);
+        }
+        StepFailures {
+            error: steps.first().map(error_line).unwrap_or_default(),
+            steps: steps.iter().map(|step| truncated(&step.path)).collect(),
+        }
+    }
+}
+
+fn error_line(step: &NodeRecord) -> String {
+    let attempt = step.attempts.last();
+    let mut lines = attempt.into_iter().flat_map(|attempt| attempt.last_lines.lines());
+    match (lines.rfind(|line| !line.trim().is_empty()), attempt) {
+        (Some(line), _) => truncated(line.trim()),
+        (None, Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
+        (None, _) => truncated(&step.reason),
+    }
+}
+
+/// Shortens a text to the length that an alert keeps.
+pub fn truncated(text: &str) -> String {
+    if text.len() <= TEXT_BYTES_MAX {
+        return text.to_owned();
+    }
+    let end = (0..=TEXT_BYTES_MAX).rfind(|end| text.is_char_boundary(*end));
+    format!("{}…", &text[..end.unwrap_or(0)])
+}

@@ -1,0 +1,166 @@
+//! The outbox of alerts, and the deadlines that are being watched.
+//!
+//! `apply` adds an alert for each of its recipients. The leader delivers it and then proposes
+//! `AlertDone`, so a new leader finds exactly the deliveries that may not have happened.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::alert::Alert;
+use dagmar_common::graph::AlertEvent;
+use dagmar_common::ids::RunNo;
+use dagmar_common::time::{LogTime, WallTime};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Alerts {
+    /// The deliveries of each recipient, by their numbers. No queue is empty.
+    outbox: BTreeMap<Recipient, BTreeMap<u64, OutboxRow>>,
+    last_number: u64,
+    /// Deadlines are in wall time, because log time stands still during an outage.
+    deadlines: BTreeMap<Watched, WallTime>,
+    by_deadline: BTreeSet<(WallTime, Watched)>,
+    /// The wall time of the last entry, while there are deadlines.
+    wall: WallTime,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Recipient {
+    /// The coordinator's log, and its notifier for all runs if it has one.
+    Operator,
+    /// The notifier in a run's configuration, as an encoded context that has nothing else.
+    Configured(Arc<[u8]>),
+    /// The notifier that a rule under `notify` names.
+    Named(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+struct OutboxRow {
+    event: Option<AlertEvent>,
+    alert: Arc<Alert>,
+}
+
+/// One alert that one recipient has yet to get.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingAlert {
+    pub number: u64,
+    pub recipient: Recipient,
+    /// The event of the rule that matched, for a named recipient.
+    pub event: Option<AlertEvent>,
+    pub alert: Arc<Alert>,
+}
+
+/// Something that is late unless it ends in time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub(crate) enum Watched {
+    Run(RunNo),
+    /// A scheduled time that has no run yet.
+    Scheduled { pipeline: String, time: WallTime },
+}
+
+/// The failures of a deployed pipeline from which it has not recovered. The key of a run without a
+/// partition is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct OpenFailures {
+    keys: BTreeSet<String>,
+    /// The key of the last run outside a backfill, if it failed.
+    latest: Option<String>,
+}
+
+impl Alerts {
+    /// The number of the newest delivery, whether or not it is done.
+    pub fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
+    /// The deliveries that are not done and are newer than `number`, oldest first.
+    pub fn pending_after(&self, number: u64) -> Vec<PendingAlert> {
+        let mut pending = Vec::new();
+        for (recipient, rows) in &self.outbox {
+            pending.extend(rows.range(number + 1..).map(|(number, row)| PendingAlert {
+                number: *number,
+                recipient: recipient.clone(),
+                event: row.event,
+                alert: row.alert.clone(),
+            }));
+        }
+        pending.sort_by_key(|pending| pending.number);
+        pending
+    }
+
+    pub fn is_pending(&self, number: u64) -> bool {
+        self.outbox.values().any(|rows| rows.contains_key(&number))
+    }
+
+    /// Adds a delivery. A full outbox drops the oldest one of the recipient that has the most, so
+    /// that a failing notifier cannot displace the alerts of another.
+    pub(crate) fn push(
+        &mut self,
+        (recipient, event): (Recipient, Option<AlertEvent>),
+        alert: Arc<Alert>,
+        capacity: u32,
+    ) {
+        if self.outbox.values().map(BTreeMap::len).sum::<usize>() >= capacity as usize
+            && let Some(longest) = self.outbox.values().max_by_key(|rows| rows.len())
+            && let Some(&oldest) = longest.keys().next()
+        {
+            self.remove(oldest);
+        }
+        self.last_number += 1;
+        let rows = self.outbox.entry(recipient).or_default();
+        rows.insert(self.last_number, OutboxRow { event, alert });
+    }
+
+    pub(crate) fn remove(&mut self, number: u64) {
+        self.outbox.retain(|_, rows| {
+            rows.remove(&number);
+            !rows.is_empty()
+        });
+    }
+
+    pub(crate) fn watch(&mut self, watched: Watched, deadline: WallTime) {
+        self.unwatch(&watched);
+        self.deadlines.insert(watched.clone(), deadline);
+        self.by_deadline.insert((deadline, watched));
+    }
+
+    /// Returns whether it was being watched.
+    pub(crate) fn unwatch(&mut self, watched: &Watched) -> bool {
+        let removed = self.deadlines.remove_entry(watched);
+        removed.is_some_and(|(watched, deadline)| self.by_deadline.remove(&(deadline, watched)))
+    }
+
+    /// Takes the earliest of the deadlines that have passed at `wall`.
+    pub(crate) fn pop_late(&mut self, wall: WallTime) -> Option<(WallTime, Watched)> {
+        let (deadline, watched) = self.by_deadline.first()?;
+        self.wall = wall;
+        if *deadline > wall {
+            return None;
+        }
+        self.deadlines.remove(watched);
+        self.by_deadline.pop_first()
+    }
+
+    /// The log time at which the next deadline passes, given that of the last entry.
+    pub(crate) fn next_deadline(&self, now: LogTime) -> Option<LogTime> {
+        self.by_deadline.first().map(|(deadline, _)| now + deadline.since(self.wall))
+    }
+}
+
+impl OpenFailures {
+    pub fn record_failure(&mut self, key: &str, is_backfill: bool, capacity: u32) {
+        if self.keys.len() >= capacity as usize {
+            self.keys.pop_first();
+        }
+        self.keys.insert(key.to_owned());
+        if !is_backfill {
+            self.latest = Some(key.to_owned());
+        }
+    }
+
+    /// Returns whether the success is a recovery. A backfill recovers only its own partition.
+    pub fn record_success(&mut self, key: &str, is_backfill: bool) -> bool {
+        let follows_failure = self.latest.take_if(|latest| !is_backfill || latest == key).is_some();
+        self.keys.remove(key) || follows_failure
+    }
+}

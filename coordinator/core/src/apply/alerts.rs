@@ -1,0 +1,314 @@
+//! Raising alerts: which events have one, and who gets it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::alert::{Alert, AlertPartition, AlertSubject, StepFailures, truncated};
+use dagmar_common::context::RunContext;
+use dagmar_common::graph::{AlertEvent, PipelineSettings};
+use dagmar_common::ids::RunNo;
+use dagmar_common::partition::PartitionNo;
+use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::time::WallTime;
+
+use crate::alerts::{Recipient, Watched};
+use crate::deployment::{Condition, DeployedPipeline, ScheduleTick};
+use crate::effect::{ApplyOutput, Effect, RunEvent};
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::run::{RunRow, StopReason};
+
+/// Each recipient, with the event of its rule if it has one.
+type Recipients = BTreeMap<Recipient, Option<AlertEvent>>;
+
+impl State {
+    /// Raises the alerts for what this entry has done, and for the deadlines that have passed.
+    pub(super) fn raise_alerts(&mut self, entry: EntryContext, out: &ApplyOutput) {
+        for effect in &out.effects {
+            match *effect {
+                Effect::Event(RunEvent::RunStarted { run, .. }) => self.watch_run(entry, run),
+                Effect::Event(RunEvent::RunEnded { run, .. }) => self.alert_end(entry, run),
+                Effect::AwaitsApproval { run, node } => self.alert_approval(entry, run, node),
+                _ => {}
+            }
+        }
+        // The rest stay due, so the next deadline is now.
+        for _ in 0..self.ruleset.turn_units {
+            match self.alerts.pop_late(entry.wall) {
+                Some((_, Watched::Run(run))) => self.alert_late_run(entry, run),
+                Some((deadline, Watched::Scheduled { pipeline, time })) => {
+                    self.alert_not_started(entry, &pipeline, (time, deadline));
+                }
+                None => return,
+            }
+        }
+    }
+
+    /// Reports the missed times of a tick, and watches the deadlines of the others.
+    pub(super) fn alert_tick(&mut self, entry: EntryContext, name: &str, tick: &ScheduleTick) {
+        let Some(pipeline) = self.deployments.get(name).cloned() else { return };
+        if let Some(missed) = tick.missed {
+            let subject = AlertSubject::Missed { first: missed.first, count: missed.count };
+            self.raise_for_pipeline(entry, (name, &pipeline), None, AlertEvent::Missed, subject);
+        }
+        let Some(limit) = pipeline.settings.deadline else { return };
+        for (time, _) in &tick.times {
+            // A deadline that passed during a pause is not reported afterwards.
+            if time.plus(limit) > pipeline.resumed_at {
+                let watched = Watched::Scheduled { pipeline: name.to_owned(), time: *time };
+                self.alerts.watch(watched, time.plus(limit));
+            }
+        }
+    }
+
+    fn watch_run(&mut self, entry: EntryContext, number: RunNo) {
+        let Some(run) = self.runs.slot(number).map(|slot| self.runs.get(slot)) else { return };
+        let context = &run.context.fields;
+        let deployment = context.deployment.as_ref();
+        let is_repeated = run.generation > 0
+            || context.original_run_id.is_some()
+            || deployment.is_some_and(|it| it.backfill.is_some());
+        let scheduled = context.scheduled_time.filter(|_| !is_repeated);
+        // A due run takes over the watch on its scheduled time, unless that has ended already.
+        let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
+            (Some(deployment), Some(time)) => {
+                let pipeline = deployment.pipeline.clone();
+                !self.alerts.unwatch(&Watched::Scheduled { pipeline, time })
+            }
+            _ => false,
+        };
+        let Some(limit) = run.alert_settings().and_then(|it| it.deadline) else { return };
+        let deadline = scheduled.unwrap_or(run.submitted).plus(limit);
+        if !has_watch_ended || deadline > entry.wall {
+            self.alerts.watch(Watched::Run(number), deadline);
+        }
+    }
+
+    fn alert_end(&mut self, entry: EntryContext, number: RunNo) {
+        self.alerts.unwatch(&Watched::Run(number));
+        let Some(slot) = self.runs.slot(number) else { return };
+        let is_recovery = self.record_result(slot);
+        let run = self.runs.get(slot);
+        let events: &[AlertEvent] = match run.status {
+            RunStatus::Failed => &[AlertEvent::Failure],
+            RunStatus::Succeeded if is_recovery => &[AlertEvent::Recovery, AlertEvent::Success],
+            RunStatus::Succeeded => &[AlertEvent::Success],
+            RunStatus::Cancelled | RunStatus::Running => &[],
+        };
+        let recipients = run.recipients(events, self.ruleset.alerts_operator);
+        if recipients.is_empty() {
+            return;
+        }
+        let failures = match self.node_records(number).filter(|_| run.counts.failed > 0) {
+            Some(records) => {
+                let searched = self.ruleset.alert_search_records as usize;
+                StepFailures::find(records.within_failures().take(searched))
+            }
+            None => StepFailures::default(),
+        };
+        let subject = AlertSubject::Ended { summary: Box::new(run.final_summary()), failures };
+        self.raise_for_run(entry, slot, recipients, subject);
+    }
+
+    /// Records the result of an ended run in its deployed pipeline. Returns whether it recovered.
+    fn record_result(&mut self, slot: u32) -> bool {
+        let run = self.runs.get(slot);
+        let context = &run.context.fields;
+        let Some(deployment) = run.alert_settings().and(context.deployment.as_ref()) else {
+            return false;
+        };
+        let key = context.partition.as_ref().map_or("", |partition| &partition.key);
+        let (is_backfill, capacity) = (deployment.backfill.is_some(), self.ruleset.pending_alerts);
+        let recovered = self.deployments.change(&deployment.pipeline, |pipeline, _| {
+            if run.status == RunStatus::Failed {
+                pipeline.failures.record_failure(key, is_backfill, capacity);
+            }
+            run.status == RunStatus::Succeeded && pipeline.failures.record_success(key, is_backfill)
+        });
+        recovered.unwrap_or(false)
+    }
+
+    fn alert_approval(&mut self, entry: EntryContext, number: RunNo, node: u32) {
+        let Some(slot) = self.runs.slot(number) else { return };
+        let run = self.runs.get(slot);
+        let Some(question) = run.approval_message(node) else { return };
+        let recipients = run.recipients(&[AlertEvent::Approval], self.ruleset.alerts_operator);
+        let (step, question) = (truncated(&run.path(node)), truncated(&question));
+        let subject = AlertSubject::Approval { run: run.id.clone(), step, question };
+        self.raise_for_run(entry, slot, recipients, subject);
+    }
+
+    fn alert_late_run(&mut self, entry: EntryContext, number: RunNo) {
+        let Some(slot) = self.runs.slot(number) else { return };
+        let run = self.runs.get(slot);
+        let is_held =
+            run.paused_by.is_some() || matches!(run.stop, Some(StopReason::Cancelled { .. }));
+        let Some(deadline) = run.graph.graph.settings.deadline.filter(|_| !is_held) else { return };
+        let subject =
+            AlertSubject::Late { run: run.id.clone(), deadline, is_queued: run.awaits_admission };
+        let recipients = run.recipients(&[AlertEvent::Late], true);
+        self.raise_for_run(entry, slot, recipients, subject);
+    }
+
+    fn alert_not_started(
+        &mut self,
+        entry: EntryContext,
+        name: &str,
+        (scheduled, deadline): (WallTime, WallTime),
+    ) {
+        let is_watched =
+            |it: &Arc<DeployedPipeline>| it.paused_by.is_none() && it.settings.deadline.is_some();
+        let Some(pipeline) = self.deployments.get(name).cloned().filter(is_watched) else { return };
+        let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else { return };
+        let deadline = deadline.since(scheduled);
+        let subject = AlertSubject::NotStarted { scheduled, deadline, waits_for };
+        self.raise_for_pipeline(entry, (name, &pipeline), partition, AlertEvent::Late, subject);
+    }
+
+    fn raise_for_run(
+        &mut self,
+        entry: EntryContext,
+        slot: u32,
+        recipients: Recipients,
+        subject: AlertSubject,
+    ) {
+        let run = self.runs.get(slot);
+        let context = &run.context.fields;
+        let deployment = context.deployment.as_ref();
+        let alert = Alert {
+            id: self.next_alert_id(entry),
+            time: entry.wall,
+            pipeline: truncated(deployment.map_or(run.pipeline_name(), |it| &it.pipeline)),
+            version: deployment.map(|it| it.version),
+            partition: context.partition.as_ref().map(|it| AlertPartition::Key(truncated(&it.key))),
+            subject,
+        };
+        self.raise(recipients, alert);
+    }
+
+    fn raise_for_pipeline(
+        &mut self,
+        entry: EntryContext,
+        (name, pipeline): (&str, &DeployedPipeline),
+        partition: Option<PartitionNo>,
+        event: AlertEvent,
+        subject: AlertSubject,
+    ) {
+        let mut recipients = named_recipients(&pipeline.settings, &[event]);
+        recipients.insert(Recipient::Operator, None);
+        let partition = pipeline.settings.partition.clone().zip(partition);
+        let alert = Alert {
+            id: self.next_alert_id(entry),
+            time: entry.wall,
+            pipeline: name.to_owned(),
+            version: Some(pipeline.current),
+            partition: partition.map(|(calendar, number)| AlertPartition::Numbered(calendar, number)),
+            subject,
+        };
+        self.raise(recipients, alert);
+    }
+
+    /// The time tells the alerts of different clusters and local runs apart.
+    fn next_alert_id(&self, entry: EntryContext) -> String {
+        format!("{:x}-{}", entry.wall.0, self.alerts.last_number() + 1)
+    }
+
+    fn raise(&mut self, recipients: Recipients, alert: Alert) {
+        let alert = Arc::new(alert);
+        for recipient in recipients {
+            self.alerts.push(recipient, alert.clone(), self.ruleset.pending_alerts);
+        }
+    }
+}
+
+/// The notifiers with a rule for one of the events, each with the first event that it asks for.
+fn named_recipients(settings: &PipelineSettings, events: &[AlertEvent]) -> Recipients {
+    let mut recipients = Recipients::new();
+    for event in events {
+        for rule in settings.notify.iter().filter(|rule| rule.events.contains(event)) {
+            recipients.entry(Recipient::Named(rule.notifier.clone())).or_insert(Some(*event));
+        }
+    }
+    recipients
+}
+
+impl RunRow {
+    /// None for a mocked run or a reproduction, whose results say nothing about the pipeline.
+    fn alert_settings(&self) -> Option<&PipelineSettings> {
+        let context = &self.context.fields;
+        let is_real = !context.is_mocked() && context.reproduction.is_none();
+        is_real.then_some(&self.graph.graph.settings)
+    }
+
+    fn recipients(&self, events: &[AlertEvent], includes_operator: bool) -> Recipients {
+        let context = &self.context.fields;
+        if context.reproduction.is_some() {
+            return Recipients::new();
+        }
+        let settings = self.alert_settings();
+        let mut recipients = settings.map(|it| named_recipients(it, events)).unwrap_or_default();
+        if includes_operator {
+            recipients.insert(Recipient::Operator, None);
+        }
+        if context.notifies_of(self.status) {
+            let notifier = RunContext { notifier: context.notifier.clone(), ..Default::default() };
+            recipients.insert(Recipient::Configured(notifier.to_bytes()[..].into()), None);
+        }
+        recipients
+    }
+
+    /// The same name as in the archive.
+    fn pipeline_name(&self) -> &str {
+        let name = Some(self.context.fields.pipeline()).filter(|name| !name.is_empty());
+        name.unwrap_or(&self.graph.graph.name)
+    }
+
+    fn final_summary(&self) -> RunSummary {
+        let first_submitted_at = self.context.fields.first_submit_time;
+        RunSummary {
+            run_id: self.id.clone(),
+            tag: truncated(&self.tag),
+            pipeline: truncated(self.pipeline_name()),
+            generation: self.generation,
+            graph: self.graph.digest,
+            status: self.status,
+            hold: None,
+            reason: match &self.stop {
+                Some(StopReason::TimeLimit) => "time limit".to_owned(),
+                Some(StopReason::Cancelled { reason }) => truncated(reason),
+                None => String::new(),
+            },
+            submitted_at: self.submitted,
+            first_submitted_at: first_submitted_at.filter(|_| self.generation > 0),
+            ended_at: self.ended,
+            counts: self.counts,
+        }
+    }
+}
+
+impl DeployedPipeline {
+    /// The partition of a scheduled time that still waits for its run, and what it waits for.
+    fn obstacle(&self, time: WallTime) -> Option<(Option<PartitionNo>, String)> {
+        if let Some(due) = self.due.iter().find(|due| due.met.scheduled_time == Some(time)) {
+            let same_partition = due.partition.and_then(|number| {
+                self.active.values().find(|run| run.partition == Some(number))
+            });
+            let waits_for = match (same_partition, self.settings.max_runs) {
+                (Some(run), _) => format!("the end of {}", run.id),
+                (None, Some(limit)) if self.active.len() >= limit as usize => {
+                    format!("a free slot (max_runs is {limit})")
+                }
+                _ => "the coordinator to start it".to_owned(),
+            };
+            return Some((due.partition, waits_for));
+        }
+        let mut newest_first = self.partitions.iter().rev();
+        let (number, row) = newest_first.find(|(_, row)| row.met.scheduled_time == Some(time))?;
+        let unmet = row.met.unmet(&self.settings).into_iter().map(|condition| match condition {
+            Condition::Schedule => "its scheduled time".to_owned(),
+            Condition::Success(upstream) => format!("the success of {upstream}"),
+            Condition::Objects => "a new object".to_owned(),
+        });
+        Some((Some(*number), truncated(&unmet.collect::<Vec<_>>().join(" and "))))
+    }
+}

@@ -1,0 +1,192 @@
+//! The leader's side of the outbox: delivers pending alerts, and proposes their removal.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::alert::AlertSubject;
+use dagmar_common::context::RunContext;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Term;
+use dagmar_common::time::Span;
+use dagmar_coordinator_core::alerts::{Alerts, PendingAlert, Recipient};
+use dagmar_coordinator_core::command::Command;
+use dagmar_daemon::clock;
+use dagmar_integrations::destinations::{Destination, SinkKind};
+use dagmar_integrations::sinks::{RunSink, notifier};
+
+use super::RunSinks;
+use super::queues::{Delivery, QueueKey};
+use crate::raft::handle::DriverHandle;
+
+/// An alert that is older gets no further attempt after one has failed.
+const RETRY_AGE_MAX: Span = Span::from_secs(24 * 3_600);
+/// The queue of alerts that only need to be removed. No destination has this identity.
+const DISCARD_QUEUE: &str = "discard";
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Where the alerts of a coordinator go, apart from their notifiers.
+#[derive(Clone)]
+pub enum AlertMode {
+    /// Late and missed runs are logged. Messages link to the web UI at this URL.
+    Cluster { ui_url: Option<Arc<str>> },
+    /// The owner of a local run reports these things itself.
+    Local(LocalAlerts),
+    /// Alerts stay in the outbox, for a process that executes only a part of a run.
+    Disabled,
+}
+
+/// The view that the owner of a local run has of its alerts.
+#[derive(Clone)]
+pub struct LocalAlerts {
+    notices: crossbeam_channel::Sender<String>,
+    /// The reason for each delivery whose last attempt failed.
+    failures: Arc<Mutex<BTreeMap<u64, String>>>,
+}
+
+impl LocalAlerts {
+    /// `notices` gets the message that the run is late.
+    pub fn new(notices: crossbeam_channel::Sender<String>) -> Self {
+        LocalAlerts { notices, failures: Arc::default() }
+    }
+
+    /// Waits until each alert has had an attempt, and returns the first failure.
+    pub fn flush(&self, driver: &DriverHandle, timeout: Duration) -> Option<String> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let pending = driver.read(|state| state.alerts().pending_after(0)).unwrap_or_default();
+            let failures = self.failures().clone();
+            let is_settled = pending.iter().all(|it| failures.contains_key(&it.number));
+            if is_settled || Instant::now() >= deadline {
+                let seconds = timeout.as_secs();
+                let silence = format!("cannot send a notification: no response within {seconds} s");
+                return failures.into_values().next().or((!is_settled).then_some(silence));
+            }
+            std::thread::sleep(FLUSH_POLL_INTERVAL);
+        }
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Passes the alerts in the outbox to the queues of their destinations. It never waits.
+pub struct AlertDispatcher {
+    driver: DriverHandle,
+    sinks: RunSinks,
+    /// The term in which this coordinator leads, or zero. Deliveries of other terms are obsolete.
+    leading_term: Arc<AtomicU64>,
+    /// The number of the last delivery that was queued in that term.
+    queued: u64,
+}
+
+impl AlertDispatcher {
+    pub fn new(driver: DriverHandle, sinks: RunSinks) -> Self {
+        AlertDispatcher { driver, sinks, leading_term: Arc::default(), queued: 0 }
+    }
+
+    /// Queues what is new after an entry of this leader's own term, when the outbox is up to date.
+    pub fn on_applied(&mut self, term: Term, alerts: &Alerts) {
+        if self.leading_term.swap(term.0, Ordering::Relaxed) != term.0 {
+            self.queued = 0;
+        }
+        if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
+            alerts.pending_after(self.queued).into_iter().for_each(|it| self.dispatch(term, it));
+            self.queued = alerts.last_number();
+        }
+    }
+
+    pub fn on_leadership_lost(&self) {
+        self.leading_term.store(0, Ordering::Relaxed);
+    }
+
+    fn dispatch(&self, term: Term, pending: PendingAlert) {
+        let run = pending.alert.run().cloned();
+        if run.as_ref().is_some_and(|run| self.sinks.quarantine.contains(run)) {
+            return;
+        }
+        let (key, sink) = match self.destination(&pending) {
+            Some(Destination { sink, identity, shared_host }) => {
+                (QueueKey { dedicated: identity, shared: shared_host }, Some(sink))
+            }
+            None => (QueueKey { dedicated: DISCARD_QUEUE.to_owned(), shared: None }, None),
+        };
+        let (driver, mode) = (self.driver.clone(), self.sinks.alerts.clone());
+        let leading_term = self.leading_term.clone();
+        let attempt = move || {
+            let number = pending.number;
+            // A full outbox may have dropped the alert.
+            let is_wanted = leading_term.load(Ordering::Relaxed) == term.0
+                && driver.read(move |state| state.alerts().is_pending(number)).unwrap_or(false);
+            if is_wanted {
+                sink.as_deref().map_or(Ok(()), |sink| send(sink, &pending, &mode))?;
+                // If this fails, the next leader delivers the alert again.
+                let _ = driver.propose(Command::AlertDone { number });
+            }
+            Ok(())
+        };
+        self.sinks.queues.push(key, Delivery::until_done(run, Box::new(attempt)));
+    }
+
+    /// Applies the operator's current rules, which may differ from those at the submission.
+    fn destination(&self, pending: &PendingAlert) -> Option<Destination> {
+        let destinations = &self.sinks.destinations;
+        let selected = match &pending.recipient {
+            Recipient::Operator => {
+                self.report(pending);
+                return destinations.default_notifier();
+            }
+            Recipient::Named(name) => destinations.named_notifier(name).map(Some),
+            Recipient::Configured(context) => {
+                destinations.select(SinkKind::Notifier, &RunContext::from_bytes(context).ok()?)
+            }
+        };
+        let refusal = match selected {
+            Ok(destination) => return destination,
+            Err(refusal) => refusal,
+        };
+        tracing::warn!(alert = pending.alert.id, "not delivered: {refusal}");
+        // A local run warns about the names in its rules when it starts.
+        if let (AlertMode::Local(local), None) = (&self.sinks.alerts, pending.event) {
+            local.failures().insert(pending.number, refusal.to_string());
+        }
+        None
+    }
+
+    /// Shows that something is late or missed, even if no notifier gets the alert.
+    fn report(&self, PendingAlert { alert, .. }: &PendingAlert) {
+        if matches!(alert.subject, AlertSubject::Ended { .. } | AlertSubject::Approval { .. }) {
+            return;
+        }
+        let text = notifier::alert_text(alert, None);
+        match &self.sinks.alerts {
+            // Sending fails if nobody follows the run.
+            AlertMode::Local(local) => drop(local.notices.send(text)),
+            _ => tracing::warn!(alert = alert.id, "{text}"),
+        }
+    }
+}
+
+/// Makes one attempt. An error asks for another.
+fn send(sink: &dyn RunSink, pending: &PendingAlert, mode: &AlertMode) -> Result<(), Error> {
+    let ui_url = match mode {
+        AlertMode::Cluster { ui_url } => ui_url.as_deref(),
+        _ => None,
+    };
+    let sent = sink.notify(&notifier::alert_message(&pending.alert, pending.event, ui_url));
+    if let AlertMode::Local(local) = mode {
+        match &sent {
+            Ok(()) => local.failures().remove(&pending.number),
+            Err(error) => local.failures().insert(pending.number, error.to_string()),
+        };
+    }
+    match sent {
+        Err(error) if clock::wall().since(pending.alert.time) > RETRY_AGE_MAX => {
+            tracing::warn!(alert = pending.alert.id, "not delivered: {error}");
+            Ok(())
+        }
+        sent => sent,
+    }
+}

@@ -1,0 +1,73 @@
+//! The rules under `notify` and the `deadline` of a pipeline, locally and on a cluster.
+
+use serde_json::Value as Json;
+
+use crate::integrations::destinations::RecordingServer;
+use crate::support::cluster::{Cluster, cluster_with_config};
+use crate::support::project::TestProject;
+
+const FAILS_UNLESS_FIXED: &str = "name: nightly
+notify: [{on: [failure, recovery], to: team}]
+parameters: {code: 3}
+steps: {load: {command: 'echo \"no <table>\" >&2; exit $code'}}
+";
+
+fn body(request: &str) -> Json {
+    let (_, body) = request.split_once("\r\n\r\n").expect("the request has a body");
+    serde_json::from_str(body).expect("it is JSON")
+}
+
+#[test]
+fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
+    let server = RecordingServer::start();
+    let config = format!("ui-url = 'https://dagmar.example'\nnotifier.team = '{}'", server.url);
+    let cluster = cluster_with_config(TestProject::with(FAILS_UNLESS_FIXED), &config, &[]);
+    assert_eq!(cluster.dagmar(&["deploy", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["run", "nightly"]).code, Some(1));
+    let alert = body(&server.wait_for(&[r#""event":"failure""#]));
+    assert_eq!((&alert["pipeline"], &alert["version"]), (&"nightly".into(), &1.into()));
+    assert_eq!((&alert["step"], &alert["error"]), (&"load".into(), &"no <table>".into()));
+    let run = alert["run"]["run_id"].as_str().expect("the alert names its run");
+    assert_eq!(alert["url"], format!("https://dagmar.example/#/run/{run}"));
+    assert_eq!(cluster.dagmar(&["run", "nightly", "-p", "code=0"]).code, Some(0));
+    server.wait_for(&[r#""event":"recovery""#, "nightly has recovered"]);
+
+    cluster.project.write("typo.yaml", &FAILS_UNLESS_FIXED.replace("team", "tema"));
+    for command in ["run", "deploy"] {
+        let output = cluster.dagmar(&[command, "typo.yaml"]);
+        assert!(output.code == Some(2) && output.err.contains("one of: team"), "{output:?}");
+    }
+}
+
+#[test]
+fn an_undelivered_alert_survives_the_archive_of_its_run_and_a_restart() {
+    let project = TestProject::with(FAILS_UNLESS_FIXED);
+    let mut cluster = cluster_with_config(project, "notifier.team = 'http://127.0.0.1:1'", &[]);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_eq!(cluster.dagmar(&["rm", "r"]).code, Some(0));
+    Cluster::kill(&mut cluster.coordinator);
+    let server = RecordingServer::start();
+    cluster.project.write("coordinator.toml", &format!("notifier.team = 'slack:{}'", server.url));
+    cluster.start_coordinator();
+    server.wait_for(&["*r failed after", "```no &lt;table&gt;```", "|Open in Dagmar>"]);
+}
+
+#[test]
+fn a_local_run_reports_that_it_is_late_and_warns_about_an_undefined_notifier() {
+    let server = RecordingServer::start();
+    let project = TestProject::with(
+        "deadline: 1s
+notify: [{on: [late, success], to: team-chat}, {on: [late], to: pager}]
+steps: {a: {command: 'until [ -e go ]; do sleep 0.05; done'}}",
+    );
+    let mut run = project.command(&["run", "--run-id", "r"]);
+    run.env("DAGMAR_NOTIFIER_TEAM_CHAT", &server.url);
+    let run = std::thread::spawn(move || run.output().expect("the program starts"));
+    server.wait_for(&[r#""event":"late""#]);
+    project.write("go", "");
+    let output = run.join().expect("no panic");
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && err.contains("r is late"), "{output:?}");
+    assert!(err.contains("DAGMAR_NOTIFIER_PAGER"), "{err}");
+    assert_eq!(server.matching(&[r#""event":"success""#]).len(), 1);
+}
