@@ -36,12 +36,30 @@ pub enum AlertPartition {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum AlertSubject {
-    Ended { summary: Box<RunSummary>, failures: StepFailures },
-    Approval { run: RunId, step: String, question: String },
-    Late { run: RunId, deadline: Span, is_queued: bool },
+    Ended {
+        summary: Box<RunSummary>,
+        failures: StepFailures,
+    },
+    Approval {
+        run: RunId,
+        step: String,
+        question: String,
+    },
+    Late {
+        run: RunId,
+        deadline: Span,
+        is_queued: bool,
+    },
     /// A scheduled time has no run at its deadline.
-    NotStarted { scheduled: WallTime, deadline: Span, waits_for: String },
-    Missed { first: WallTime, count: u32 },
+    NotStarted {
+        scheduled: WallTime,
+        deadline: Span,
+        waits_for: String,
+    },
+    Missed {
+        first: WallTime,
+        count: u32,
+    },
 }
 
 /// The first failed steps of a run.

@@ -218,7 +218,8 @@ impl EmbeddedCluster {
             lost_after: None,
             history: None,
             mirror: None,
-            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()).with_alerts(alert_mode),
+            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
+                .with_alerts(alert_mode),
             blobs,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport);

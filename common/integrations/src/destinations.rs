@@ -265,9 +265,9 @@ impl Endpoint {
         };
         let sink: Arc<dyn RunSink> = match (kind, self) {
             (SinkKind::Notifier, Endpoint::Web(url)) => {
-let format = format.unwrap_or_else(|| MessageFormat::default_for(&url));
-Arc::new(Notifier::Webhook(url, format))
-}
+                let format = format.unwrap_or_else(|| MessageFormat::default_for(&url));
+                Arc::new(Notifier::Webhook(url, format))
+            }
             (SinkKind::Notifier, Endpoint::Plugin(plugin)) => Arc::new(Notifier::Plugin(plugin)),
             (SinkKind::Tracker, Endpoint::Web(url)) => Arc::new(Tracker { url, origin }),
             (SinkKind::RunLogStore, Endpoint::Database(database)) => Arc::new(database),

@@ -8,7 +8,7 @@ pub mod plugin;
 pub mod secrets;
 pub mod sinks;
 mod sql;
-mod web_url;
+pub mod web_url;
 mod webhook;
 
 use web_url::{InvalidUrl, WebUrl};

@@ -55,7 +55,10 @@ pub struct PendingAlert {
 pub(crate) enum Watched {
     Run(RunNo),
     /// A scheduled time that has no run yet.
-    Scheduled { pipeline: String, time: WallTime },
+    Scheduled {
+        pipeline: String,
+        time: WallTime,
+    },
 }
 
 /// The failures of a deployed pipeline from which it has not recovered. The key of a run without a

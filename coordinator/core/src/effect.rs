@@ -121,9 +121,9 @@ pub enum Effect {
     Event(RunEvent),
     /// A node has started to wait for a user. `apply` itself turns this into an alert.
     AwaitsApproval {
- run: RunNo,
- node: u32,
- },
+        run: RunNo,
+        node: u32,
+    },
     /// The run has ended: write its record, then propose `Archived`.
     Archive {
         run: RunNo,

@@ -35,10 +35,7 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
-    pub fn new(
-        driver: DriverHandle,
-        blobs: Arc<dyn BlobSource + Send + Sync>,
-    ) -> Self {
+    pub fn new(driver: DriverHandle, blobs: Arc<dyn BlobSource + Send + Sync>) -> Self {
         Evaluator { driver, blobs, queue: None, section_queue: None }
     }
 
@@ -79,7 +76,7 @@ impl EvaluatorThread {
             let batch = std::iter::once(first).chain(requests.try_iter());
             let (mut commands, mut sent) = (Vec::new(), HashSet::new());
             for request in batch {
-                                    commands.extend(self.evaluate(&request, &mut sent)?);
+                commands.extend(self.evaluate(&request, &mut sent)?);
             }
             self.driver.propose_all(commands)?;
         }

@@ -9,8 +9,8 @@ use dagmar_common::lease::parse_lost_after;
 use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
-use dagmar_integrations::WebUrl;
 use dagmar_integrations::destinations::Destinations;
+use dagmar_integrations::web_url::WebUrl;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 
 /// How a coordinator daemon is started.

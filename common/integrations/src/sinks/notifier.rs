@@ -98,7 +98,8 @@ pub fn event_message(event: &str, text: &str) -> Json {
 
 /// The JSON of an alert. `rule` is the event of the rule under `notify` that asked for it.
 pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
-    let (kind, name) = alert.run().map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
+    let (kind, name) =
+        alert.run().map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
     let route = format!("#/{kind}/{}", utf8_percent_encode(name, ROUTE_SEGMENT));
     let mut message = json!({
         "id": alert.id,
@@ -114,7 +115,8 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
     });
     let event = match &alert.subject {
         AlertSubject::Ended { summary, failures } => {
-            let failed: Vec<String> = failures.steps.iter().map(|it| format_step_path(it)).collect();
+            let failed: Vec<String> =
+                failures.steps.iter().map(|it| format_step_path(it)).collect();
             message["run"] = summary_json(summary);
             message["step"] = json!(failed.first());
             message["error"] =

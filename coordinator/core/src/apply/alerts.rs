@@ -202,7 +202,8 @@ impl State {
             time: entry.wall,
             pipeline: name.to_owned(),
             version: Some(pipeline.current),
-            partition: partition.map(|(calendar, number)| AlertPartition::Numbered(calendar, number)),
+            partition: partition
+                .map(|(calendar, number)| AlertPartition::Numbered(calendar, number)),
             subject,
         };
         self.raise(recipients, alert);
@@ -290,9 +291,9 @@ impl DeployedPipeline {
     /// The partition of a scheduled time that still waits for its run, and what it waits for.
     fn obstacle(&self, time: WallTime) -> Option<(Option<PartitionNo>, String)> {
         if let Some(due) = self.due.iter().find(|due| due.met.scheduled_time == Some(time)) {
-            let same_partition = due.partition.and_then(|number| {
-                self.active.values().find(|run| run.partition == Some(number))
-            });
+            let same_partition = due
+                .partition
+                .and_then(|number| self.active.values().find(|run| run.partition == Some(number)));
             let waits_for = match (same_partition, self.settings.max_runs) {
                 (Some(run), _) => format!("the end of {}", run.id),
                 (None, Some(limit)) if self.active.len() >= limit as usize => {

@@ -114,8 +114,9 @@ impl State {
             Command::Pipeline { name, change } => self.on_pipeline_change(entry, &name, *change),
             Command::RevokeMember { member, until } => self.on_revoke_member(&member, until),
             Command::AlertDone { number } => {
- self.alerts.remove(number);
- Reply::Done }
+                self.alerts.remove(number);
+                Reply::Done
+            }
         }
     }
 

@@ -56,7 +56,10 @@ impl Leader {
                         self.notify_stale(id, state);
                     }
                 }
-                Effect::Event(_) | Effect::AwaitsApproval { .. } | Effect::Archive { .. } | Effect::Decide { .. } => {}
+                Effect::Event(_)
+                | Effect::AwaitsApproval { .. }
+                | Effect::Archive { .. }
+                | Effect::Decide { .. } => {}
             }
         }
     }

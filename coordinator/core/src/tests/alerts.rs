@@ -41,7 +41,7 @@ fn advance(harness: &mut Harness, span: Span) {
 }
 
 fn change(harness: &mut Harness, change: PipelineChange) {
-    harness.apply(vec![change.into_command("nightly".into())]);
+    harness.apply(vec![change.into_command("nightly")]);
 }
 
 /// Deploys a pipeline whose schedule then has its time at the start.

@@ -275,7 +275,7 @@ impl<L: WorkerTransport> Driver<L> {
                 tracing::debug!(?role_state, "role changed");
                 if role_state.role != RaftRole::Leader {
                     transport.close_all();
-alerts.on_leadership_lost();
+                    alerts.on_leadership_lost();
                 }
             }
             MemberOutput::ToPeer(message) => self.send(message),

@@ -21,6 +21,6 @@ dagmar_allowed_inputs: []
 # The disk space for each worker's cached files, such as 200GB. The default is 20GB.
 dagmar_cache_size: ""
 
-# Extra flags for `dagmar coordinator` and `dagmar worker`.
+# Extra flags for `dagmar coordinator`, such as --notifier and --ui-url, and for `dagmar worker`.
 dagmar_coordinator_options: ""
 dagmar_worker_options: ""
