@@ -10,6 +10,7 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
@@ -62,6 +63,8 @@ impl ClusterBackend {
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         self.destinations.check(&submission.context)?;
+        // `apply` refuses a malformed graph.
+        self.destinations.check_rules(&decode_settings(&submission.graph).unwrap_or_default())?;
         self.blobs.lock_for_run_start(submission)
     }
 

@@ -48,6 +48,7 @@ impl Pipelines {
         let kept = keep_parameters(old.as_ref(), &mut new, &graph, unset)?;
         check_startable(&graph, &new)?;
         self.destinations.check(&new.context)?;
+        self.destinations.check_rules(&graph.settings)?;
         let changes =
             old.as_ref().map(|old| changes::between(&self.blobs, old, &new)).transpose()?;
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
