@@ -52,8 +52,8 @@ number! {
     CompositeNo(u32)
 }
 number! {
-    /// The index of an approval in its graph's table.
-    ApprovalNo(u32)
+    /// The index of a wait in its graph's table.
+    WaitNo(u32)
 }
 number! {
     /// The number of a lease: restore epoch << 48 | a counter in the state. It only grows.

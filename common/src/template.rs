@@ -1,4 +1,4 @@
-//! Texts with `${name}` placeholders: catalog names, `env` values and approval messages.
+//! Texts with `${name}` placeholders: catalog names, `env` values, approval messages and times.
 //!
 //! A placeholder is a name, optionally followed by fields: `${item}`, `${item.city}`. `$${` stands
 //! for `${`. Everything else, such as `$name` or `${name:-x}`, is literal text.

@@ -61,6 +61,14 @@ impl Span {
         Span::parse(text).filter(|_| has_unit)
     }
 
+    /// Formats in the largest unit that leaves no remainder: `90s`, `2h`.
+    pub fn to_exact_text(self) -> String {
+        let units = [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
+        let unit = units.into_iter().find(|(_, micros)| self.0.is_multiple_of(*micros));
+        let (unit, micros) = unit.unwrap_or(("µs", 1));
+        format!("{}{unit}", self.0 / micros)
+    }
+
     pub fn as_std(self) -> std::time::Duration {
         std::time::Duration::from_micros(self.0)
     }

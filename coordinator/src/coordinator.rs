@@ -18,6 +18,7 @@ use dagmar_storage::BlobSource;
 
 use crate::background::archive_mirror::ArchiveMirror;
 use crate::background::archiver::Archiver;
+use crate::background::child_runs::{ChildRuns, LateChildStarter};
 use crate::background::condition_evaluator::Evaluator;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::LiveRuns;
@@ -51,6 +52,8 @@ pub struct CoordinatorConfig {
     pub lost_after: Option<Span>,
     /// Where ended runs are archived; None if the owner of the coordinator does that.
     pub history: Option<RunHistory>,
+    /// Starts the children of steps of `type: run`; None if nothing can be deployed here.
+    pub child_starter: Option<LateChildStarter>,
     /// Shares the archives with other coordinators.
     pub mirror: Option<Arc<ArchiveMirror>>,
     /// Delivers notifications and ended runs.
@@ -146,6 +149,7 @@ fn drive<L: WorkerTransport>(
         local_worker,
         lost_after,
         history,
+        child_starter,
         mirror,
         run_sinks,
         blobs,
@@ -178,6 +182,7 @@ fn drive<L: WorkerTransport>(
     let archiver =
         history.map(|history| Archiver::start(history, mirror, run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
+    let child_runs = ChildRuns::new(handle.clone(), child_starter);
     let peers = peers.map(|(roster, network, log)| {
         roster.set_cluster(owner.cluster);
         Peers::new(roster, network, handle.clone(), log, owner.cluster)
@@ -190,6 +195,7 @@ fn drive<L: WorkerTransport>(
         snapshots,
         archiver,
         evaluator,
+        child_runs,
         quarantine,
         waits_for_first_command,
         transport,

@@ -289,6 +289,7 @@ impl RunBackend for StandaloneBackend {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
         }
+        nested_runs::refuse_child_runs(&launch.submission)?;
         recorded_code::ensure_snapshot(self, &mut launch.submission)?;
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;

@@ -153,7 +153,7 @@ impl Walk<'_> {
         let scope = view.map(|overlay| Scope { overlay, base: Some(frame.scope.clone()) });
         let outputs = match graph.section(frame.section).kind(node) {
             NodeKind::Stub | NodeKind::Success => Some(Vec::new()),
-            NodeKind::Fail | NodeKind::Approval(_) => None,
+            NodeKind::Fail | NodeKind::Wait(_) => None,
             NodeKind::Task(task) => self.task(frame, node, task.0 as usize, scope),
             NodeKind::Composite(it) => self.composite(frame, graph.composite(it), scope?),
         };

@@ -1,7 +1,9 @@
 //! Runs that are started by a step of another run.
 
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph;
+use dagmar_common::graph::{self, NodeKind, Wait};
+use dagmar_common::ids::SectionNo;
+use dagmar_common::record::Submission;
 use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_worker::{mutexes, parent_processes};
 
@@ -80,3 +82,27 @@ pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
         ))
         .with_help("change or remove `mutex` in one of the two steps"))
 }
+
+/// Refuses a pipeline with a step of `type: run`: a directory has no deployed pipelines.
+pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
+    let is_child = |wait: &Wait| matches!(wait, Wait::Run { .. });
+    // A malformed graph is reported when it is submitted.
+    let waits = graph::decode_waits(&submission.graph).unwrap_or_default();
+    if submission.context.is_mocked() || !waits.iter().any(is_child) {
+        return Ok(());
+    }
+    let graph = submission.decode_graph()?;
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        let is_enabled = |node| graph.condition(number, node).is_none_or(|it| it.when.is_some());
+        let starts_child = |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
+        if let Some(node) = section.nodes().find(|node| starts_child(*node) && is_enabled(*node)) {
+            let name = section.name(node);
+            let message = format!("step `{name}` has `type: run`, which needs a coordinator");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("it starts a deployed pipeline, and this directory has none")
+                .with_help("dagmar dev    starts a coordinator on this machine"));
+        }
+    }
+    Ok(())
+}
+

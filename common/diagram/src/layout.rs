@@ -1,6 +1,6 @@
 //! Graph layout: each section in layers from left to right, with nested sections in boxes.
 
-use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
+use dagmar_common::graph::{Wait, Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
 use crate::sugiyama::{Edge, Vertex, arrange, assign_layers};
@@ -104,8 +104,17 @@ fn layout_step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
     let name = graph.section(section).name(node).to_owned();
     let path = graph.path(section, node, &[]);
     let mut when = graph.condition(section, node).map(condition_label).unwrap_or_default();
-    if let NodeKind::Approval(_) = graph.section(section).kind(node) {
-        when = format!("approval {when}").trim_end().to_owned();
+    let kind = match graph.section(section).kind(node) {
+        NodeKind::Wait(wait) => match graph.wait(wait) {
+            Wait::Duration(span) => format!("wait {}", span.to_exact_text()),
+            Wait::Run { pipeline, .. } => format!("run {pipeline}"),
+            wait => wait.type_name().to_owned(),
+        },
+        NodeKind::Task(task) if graph.task(task).poll.is_some() => "wait".to_owned(),
+        _ => String::new(),
+    };
+    if !kind.is_empty() {
+        when = format!("{kind} {when}").trim_end().to_owned();
     }
     let gap = if when.is_empty() { 0.0 } else { PADDING };
     let width = width_of(&name) + gap + width_of(&when) + STEP_MARGIN;

@@ -6,8 +6,8 @@
 mod argo;
 mod step_functions;
 
-use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
-use dagmar_common::ids::{Digest, SectionNo};
+use dagmar_common::graph::{Wait, Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
+use dagmar_common::ids::{NodeNo, Digest, SectionNo};
 use dagmar_common::markers::has_markers;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::step_path::{format_frame_key, format_step_path};
@@ -87,11 +87,9 @@ pub trait Exporter {
                     NodeKind::Task(item) if graph.task(item).environment.executor.is_some() => {
                         Some(EXECUTOR)
                     }
+                    NodeKind::Task(task) if graph.task(task).poll.is_some() => Some(POLL),
                     NodeKind::Task(task) => self.check_task(graph.task(task)),
-                    NodeKind::Approval(_) => {
-                        let condition = graph.condition(number, node);
-                        condition.is_none_or(|item| item.when.is_some()).then_some(APPROVAL)
-                    }
+                    NodeKind::Wait(wait) => check_wait(graph, number, node, graph.wait(wait)),
                     NodeKind::Composite(item) if graph.composite(item).is_dynamic() => {
                         Some(GENERATED)
                     }
@@ -117,6 +115,49 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
         ExportTarget::StepFunctions(settings) => settings,
     }
 }
+
+/// The engines wait for a duration by themselves, so they cannot apply a condition to it.
+fn check_wait(graph: &Graph, section: SectionNo, node: NodeNo, wait: &Wait) -> Option<Limitation> {
+    let condition = graph.condition(section, node);
+    let parent = |(section, _): &(SectionNo, NodeNo)| graph.section(*section).parent();
+    let is_in_finalizer = std::iter::successors(Some((section, node)), parent)
+        .filter_map(|(section, node)| graph.condition(section, node))
+        .any(|condition| condition.finalizer.is_some());
+    match wait {
+        _ if condition.is_some_and(|condition| condition.when.is_none()) => None,
+        Wait::Approval { .. } => Some(APPROVAL),
+        Wait::Time(_) => Some(WAIT_FOR_TIME),
+        Wait::Run { .. } => Some(CHILD_RUN),
+        Wait::Duration(_) => (condition.is_some() || is_in_finalizer).then_some(CONDITIONAL_WAIT),
+    }
+}
+
+/// The whole seconds for which the engine waits at a node; None for all other nodes.
+fn wait_seconds(graph: &Graph, section: SectionNo, node: NodeNo) -> Option<u64> {
+    let NodeKind::Wait(wait) = graph.section(section).kind(node) else { return None };
+    let Wait::Duration(span) = graph.wait(wait) else { return None };
+    graph.condition(section, node).is_none().then(|| span.0.div_ceil(1_000_000))
+}
+
+const POLL: Limitation = Limitation {
+    reason: "polls a command, which the engine cannot do without a running container",
+    help: "use a task that loops until the command succeeds",
+};
+
+const WAIT_FOR_TIME: Limitation = Limitation {
+    reason: "waits for a time, which the engine cannot work out",
+    help: "for: 10m    to wait for a duration, or start the workflow at that time",
+};
+
+const CONDITIONAL_WAIT: Limitation = Limitation {
+    reason: "is a wait under a `when`, which the engine cannot evaluate",
+    help: "remove `when`, or use a task with `command: sleep SECONDS`",
+};
+
+const CHILD_RUN: Limitation = Limitation {
+    reason: "starts a deployed pipeline, which needs a coordinator",
+    help: "type: dag    to include the other pipeline's file",
+};
 
 const PARAMETER_NAME: Limitation = Limitation {
     reason: "is a parameter name that the engine does not accept",

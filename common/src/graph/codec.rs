@@ -97,7 +97,7 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         time_limit_micros: graph.time_limit.map(|limit| limit.0),
         fail_fast: graph.fail_fast.iter().map(|section| section.0).collect(),
         conditions: graph.conditions.iter().map(condition_to_wire).collect(),
-        approvals: graph.approvals.clone(),
+        waits: graph.waits.iter().map(super::Wait::to_wire).collect(),
         step_descriptions: graph.step_descriptions.iter().map(StepDescription::to_wire).collect(),
         result_json: graph.result.as_ref().map_or("", Value::raw_json).to_owned(),
         settings: graph.settings.to_wire(),
@@ -115,9 +115,9 @@ fn section_to_wire(section: &Section) -> wire::Section {
             references.push(composite.0);
             wire::NodeKind::Composite as u8
         }
-        NodeKind::Approval(approval) => {
-            references.push(approval.0);
-            wire::NodeKind::Approval as u8
+        NodeKind::Wait(wait) => {
+            references.push(wait.0);
+            wire::NodeKind::Wait as u8
         }
         NodeKind::Stub => wire::NodeKind::Stub as u8,
         NodeKind::Success => wire::NodeKind::Success as u8,
@@ -264,6 +264,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         cache: task.cache.as_ref().map(cache_to_wire),
         varies: task.varies.clone(),
         replay: task.replay.map(super::Replay::to_wire),
+        poll: task.poll.map(super::PollPolicy::to_wire),
         keep: task.keep.clone(),
         trace: task.trace,
     }
@@ -421,6 +422,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         cache: message.cache.map(cache_from_wire),
         varies: message.varies,
         replay: message.replay.map(super::Replay::from_wire).transpose()?,
+        poll: message.poll.map(super::PollPolicy::from_wire),
         keep: message.keep,
         trace: message.trace,
     })
@@ -697,7 +699,7 @@ fn dynamic_section_from_wire(
     Ok(DynamicSection { source_digest: Digest(source), body: SectionNo(message.body) })
 }
 
-fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
+pub(super) fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
     use wire::argument::Source;
     let source = match argument {
         StepArgument::Value { value, .. } => Source::Value(value.raw_json().to_owned()),
@@ -706,7 +708,7 @@ fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
     wire::Argument { name: argument.name().to_owned(), source: Some(source) }
 }
 
-fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
+pub(super) fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
     use wire::argument::Source;
     let name = message.name;
     match message.source {

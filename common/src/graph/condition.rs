@@ -59,7 +59,7 @@ impl Graph {
             if !(1..=CONDITION_BYTES_MAX).contains(&length) {
                 return violation(index, "is empty or too long");
             }
-            let is_approval = matches!(section.kind(condition.node), NodeKind::Approval(_));
+            let is_approval = matches!(section.kind(condition.node), NodeKind::Wait(wait) if self.wait(wait).is_approval());
             if is_approval && condition.finalizer.is_some() {
                 return violation(index, "makes an approval a finalizer");
             }
@@ -69,9 +69,6 @@ impl Graph {
             {
                 return violation(index, "refers to unknown or duplicate steps");
             }
-        }
-        if self.approvals.iter().any(|message| message.len() > CONDITION_BYTES_MAX) {
-            return Err(VerifyError::ApprovalMessage);
         }
         self.verify_finalizers()
     }

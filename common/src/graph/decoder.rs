@@ -9,7 +9,7 @@ use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription};
-use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{WaitNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
 
@@ -141,8 +141,7 @@ impl StreamingDecoder {
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.graph.tasks.push(task);
             }
-            11 if body.is_empty() => self.graph.approvals.push(String::new()),
-            11 => self.graph.approvals.push(text()?),
+            11 => self.graph.waits.push(super::Wait::from_wire(decode_canonical(body)?)?),
             9 if body.is_empty() => return Err(DecodeError::NotCanonical),
             9 => {
                 read_varint_column(body, true, |number| {
@@ -265,7 +264,7 @@ impl OpenSection {
 /// The next node at or after `from` that needs a reference.
 fn find_unresolved(rows: &Section, from: &mut usize) -> Option<usize> {
     let has_reference = |kind: &NodeKind| {
-        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Approval(_))
+        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_))
     };
     let Range { start, end } = *from..rows.kinds.len();
     *from = rows.kinds[start..].iter().position(has_reference).map_or(end, |index| start + index);
@@ -280,7 +279,7 @@ fn set_reference(rows: &mut Section, from: &mut usize, number: u32) -> Result<()
     match &mut rows.kinds[index] {
         NodeKind::Task(task) => task.0 = number,
         NodeKind::Composite(composite) => composite.0 = number,
-        NodeKind::Approval(approval) => approval.0 = number,
+        NodeKind::Wait(wait) => wait.0 = number,
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     Ok(())
@@ -290,7 +289,7 @@ fn parse_node_kind(byte: u8) -> Result<NodeKind, DecodeError> {
     match wire::NodeKind::try_from(i32::from(byte)) {
         Ok(wire::NodeKind::Task) => Ok(NodeKind::Task(TaskNo(UNKNOWN))),
         Ok(wire::NodeKind::Composite) => Ok(NodeKind::Composite(CompositeNo(UNKNOWN))),
-        Ok(wire::NodeKind::Approval) => Ok(NodeKind::Approval(ApprovalNo(UNKNOWN))),
+        Ok(wire::NodeKind::Wait) => Ok(NodeKind::Wait(WaitNo(UNKNOWN))),
         Ok(wire::NodeKind::Stub) => Ok(NodeKind::Stub),
         Ok(wire::NodeKind::Success) => Ok(NodeKind::Success),
         Ok(wire::NodeKind::Fail) => Ok(NodeKind::Fail),

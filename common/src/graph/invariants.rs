@@ -50,8 +50,8 @@ pub enum VerifyError {
     Condition { index: usize, rule: &'static str },
     #[error("step description {index} {rule}")]
     StepDescription { index: usize, rule: &'static str },
-    #[error("the message of an approval is too long")]
-    ApprovalMessage,
+    #[error("wait {index}: {rule}")]
+    Wait { index: usize, rule: &'static str },
     #[error("the time limit is zero")]
     TimeLimit,
     #[error("the list of fail-fast sections is unsorted or refers to an unknown section")]
@@ -163,7 +163,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
     if composite.max_parallel() == Some(0) { Err("max_parallel is zero") } else { Ok(()) }
 }
 
-fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'static str> {
+pub(super) fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'static str> {
     let mut names: Vec<&str> = arguments.iter().map(StepArgument::name).collect();
     let sources = arguments.iter().filter_map(StepArgument::source);
     if !names.iter().copied().chain(sources).all(parameter::is_name) {
@@ -196,6 +196,14 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         return Err("a catalog pattern is malformed or outside the working directory");
     }
     task.placement.verify()?;
+    if let Some(poll) = task.poll {
+        if poll.every == Span(0) || poll.timeout == Some(Span(0)) {
+            return Err("the interval or the timeout of its polls is zero");
+        }
+        if task.cache.is_some() || task.guarantees.at_most_once || task.max_attempts > 1 {
+            return Err("a polled task must be idempotent, without a cache or retries");
+        }
+    }
     if let Some(cache) = &task.cache {
         cache.verify()?;
         if task.guarantees.at_most_once {

@@ -4,7 +4,7 @@ use super::{
     Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, StepDescription, Task,
     propagate_between_tasks,
 };
-use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{WaitNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
 
 impl Graph {
@@ -17,8 +17,8 @@ impl Graph {
     ) -> SectionNo {
         let first = SectionNo(self.sections.len() as u32);
         let composites = self.composites.len() as u32;
-        let approvals = self.approvals.len() as u32;
-        self.approvals.extend(other.approvals);
+        let waits = self.waits.len() as u32;
+        self.waits.extend(other.waits);
         let own_tasks = &mut self.tasks;
         let tasks: Vec<TaskNo> =
             other.tasks.into_iter().map(|task| intern(own_tasks, task)).collect();
@@ -33,7 +33,7 @@ impl Graph {
                 NodeKind::Composite(number) => {
                     NodeKind::Composite(CompositeNo(number.0 + composites))
                 }
-                NodeKind::Approval(number) => NodeKind::Approval(ApprovalNo(number.0 + approvals)),
+                NodeKind::Wait(number) => NodeKind::Wait(WaitNo(number.0 + waits)),
                 other => other,
             });
             self.sections.push(section);
@@ -107,7 +107,7 @@ impl Graph {
             .composites
             .extend(self.composites.iter().skip(submitted.composites.len()).cloned());
         extended.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
-        extended.approvals.extend(self.approvals.iter().skip(submitted.approvals.len()).cloned());
+        extended.waits.extend(self.waits.iter().skip(submitted.waits.len()).cloned());
         extended.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
         extended
             .conditions

@@ -26,6 +26,7 @@ mod section;
 mod settings;
 mod task;
 mod verifier;
+mod wait;
 
 pub use arguments::{BindError, BoundTask, StepArgument};
 pub use assembler::GraphAssembler;
@@ -66,7 +67,7 @@ pub use task::{
     TaskEnvironment, ValueConversion, ValueDefaults,
 };
 
-use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};
+use crate::ids::{WaitNo, CompositeNo, SectionNo, TaskNo};
 
 /// A checked, immutable pipeline. Section 0 is the root; every other section has one parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,8 +84,8 @@ pub struct Graph {
     pub fail_fast: Vec<SectionNo>,
     /// Conditions of nodes, in order of section and node.
     pub conditions: Vec<Condition>,
-    /// The message of each approval node, which may be empty.
-    pub approvals: Vec<String>,
+    /// The definition of each node that waits without a process.
+    pub waits: Vec<Wait>,
     /// In order of section and node.
     pub step_descriptions: Vec<StepDescription>,
     /// What the pipeline returns; see [`crate::run_result`].
@@ -114,8 +115,8 @@ impl Graph {
         &self.composites[composite.0 as usize]
     }
 
-    pub fn approval_message(&self, approval: ApprovalNo) -> &str {
-        &self.approvals[approval.0 as usize]
+    pub fn wait(&self, wait: WaitNo) -> &Wait {
+        &self.waits[wait.0 as usize]
     }
 
     /// Counts steps: nodes other than terminals, in all sections.

@@ -38,7 +38,9 @@ impl Task {
         if let Some(replay) = self.replay {
             Some(replay.mode)
         } else if !reproduction.with_changes {
-            (has_side_effects && !reproduction.run_non_idempotent).then_some(ReplayMode::Required)
+            // A poll observes the world, which has moved on.
+            let is_poll = self.poll.is_some();
+            (is_poll || has_side_effects && !reproduction.run_non_idempotent).then_some(ReplayMode::Required)
         } else if self.cache.is_some() && !has_side_effects {
             Some(ReplayMode::IfUnaffected)
         } else {

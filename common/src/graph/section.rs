@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use crate::ids::{WaitNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::scope::Rank;
 
 /// The kind of a node.
@@ -10,8 +10,8 @@ use crate::scope::Rank;
 pub enum NodeKind {
     Task(TaskNo),
     Composite(CompositeNo),
-    /// Waits until a user approves or rejects it.
-    Approval(ApprovalNo),
+    /// Waits for a user, a time or another run, without a trial.
+    Wait(WaitNo),
     /// Succeeds at once, without a trial.
     Stub,
     /// Terminals decide how their frame ends, and need no trial either.

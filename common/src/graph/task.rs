@@ -38,6 +38,8 @@ pub struct Task {
     pub keep: Vec<String>,
     /// Only in a reproduction.
     pub replay: Option<super::Replay>,
+    /// `until`: the task runs repeatedly until it succeeds.
+    pub poll: Option<super::PollPolicy>,
 }
 
 /// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
@@ -64,6 +66,7 @@ impl Default for Task {
             varies: Vec::new(),
             keep: Vec::new(),
             replay: None,
+            poll: None,
         }
     }
 }

@@ -207,7 +207,7 @@ impl Verifier {
                     let is_valid = match rows.kind(node) {
                         NodeKind::Task(task) => (task.0 as usize) < graph.tasks.len(),
                         NodeKind::Composite(number) => (number.0 as usize) < graph.composites.len(),
-                        NodeKind::Approval(number) => (number.0 as usize) < graph.approvals.len(),
+                        NodeKind::Wait(number) => (number.0 as usize) < graph.waits.len(),
                         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => true,
                     };
                     if !is_valid {
@@ -406,6 +406,9 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
         || sections.clone().any(|section| section >= graph.sections.len())
     {
         return Err(VerifyError::FailFast);
+    }
+    for (index, wait) in graph.waits.iter().enumerate() {
+        wait.verify().map_err(|rule| VerifyError::Wait { index, rule })?;
     }
     graph.verify_conditions()?;
     graph.verify_step_descriptions()?;

@@ -203,6 +203,15 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// Whether the step has a result of its own although it had no process, as an approval, a wait
+    /// and a child run have. Such steps always give a reason, and stubs never do.
+    pub fn has_result_without_attempt(&self) -> bool {
+        matches!(self.status, NodeStatus::Succeeded | NodeStatus::Failed)
+            && self.attempts.is_empty()
+            && self.frame_count == 0
+            && (self.approval.is_some() || !self.reason.is_empty())
+    }
+
     /// The snapshot of an attempt, by default of the last: the one in whose copy it ran, or that of
     /// the working tree. None if the project was not recorded.
     pub fn code_snapshot(&self, context: &RunContext, attempt: Option<u32>) -> Option<Digest> {

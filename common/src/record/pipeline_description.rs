@@ -64,9 +64,11 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                     });
                     stack.extend(bodies);
                 }
-                NodeKind::Approval(index) => {
-                    add(KIND_KEY, "approval".to_owned());
-                    add("message", graph.approval_message(index).to_owned());
+                NodeKind::Wait(index) => {
+                    let wait = graph.wait(index);
+                    add(KIND_KEY, wait.type_name().to_owned());
+                    wait.keys().into_iter().for_each(|(key, text)| add(key, text));
+                    add("with", describe_arguments(wait.arguments()));
                 }
                 _ => add(KIND_KEY, "stub".to_owned()),
             }
@@ -77,18 +79,10 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
         let parent = steps.entry(prefix.trim_end_matches('.').to_owned()).or_default();
         parent.insert(ORDER_KEY.to_owned(), names.join(", "));
         if let Some(limit) = graph.time_limit.filter(|_| number.0 == 0) {
-            parent.insert("timeout".to_owned(), format_span_exact(limit));
+            parent.insert("timeout".to_owned(), limit.to_exact_text());
         }
     }
     steps
-}
-
-/// Formats in the largest unit that leaves no remainder: `90s`, `2h`.
-fn format_span_exact(span: Span) -> String {
-    let units = [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
-    let unit = units.into_iter().find(|(_, micros)| span.0.is_multiple_of(*micros));
-    let (unit, micros) = unit.unwrap_or(("µs", 1));
-    format!("{}{unit}", span.0 / micros)
 }
 
 fn describe_edge(kind: EdgeKind, name: &str) -> String {
@@ -114,6 +108,9 @@ fn describe_condition(
 
 fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     describe_function(&task.function, add);
+    for (key, text) in task.poll.into_iter().flat_map(|poll| poll.keys()) {
+        add(&format!("poll {key}"), text);
+    }
     if let Some(converts) = task.conversion().and_then(|conversion| conversion.to_key()) {
         add("convert_values", converts.to_string());
     }
@@ -135,11 +132,11 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     }
     let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
     let codes = if codes.is_empty() { codes } else { vec![format!("on {}", codes.join(", "))] };
-    let delay = task.backoff.map(|backoff| format!("after {}", format_span_exact(backoff.initial)));
+    let delay = task.backoff.map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
     let attempts = display::format_count(task.max_attempts.into(), "attempt");
     let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(delay).collect();
     add("retry", retry.join(", "));
-    add("timeout", task.time_limit.map(format_span_exact).unwrap_or_default());
+    add("timeout", task.time_limit.map(Span::to_exact_text).unwrap_or_default());
     add("resources", display::format_requirements(task.resources.cpu_millis, &task.placement));
     add("idempotent", (!task.guarantees.at_most_once).to_string());
     let returns = task.returns.iter().map(|value| {
@@ -163,7 +160,7 @@ fn describe_cache(cache: &CachePolicy) -> String {
     let options = [
         (!variables.is_empty()).then(|| format!("ignore_env: [{}]", variables.join(", "))),
         cache.ignores_network.then(|| "network: ignore".to_owned()),
-        cache.ttl.map(|ttl| format!("ttl: {}", format_span_exact(ttl))),
+        cache.ttl.map(|ttl| format!("ttl: {}", ttl.to_exact_text())),
     ];
     let options: Vec<String> = options.into_iter().flatten().collect();
     if options.is_empty() { "true".to_owned() } else { format!("{{{}}}", options.join(", ")) }

@@ -269,7 +269,7 @@ impl<'a> TimelineBuilder<'a> {
                 row.started_at = row.started_at.or(row.ready_at);
             }
             let never_ran = row.status.has_ended() && row.started_at.is_none();
-            // A step that waits for an approval has a reason; others wait for their predecessors.
+            // A step that waits for an event has a reason; others wait for their predecessors.
             let is_blocked = row.status == NodeStatus::Waiting && row.reason.is_empty();
             if is_blocked || never_ran {
                 row.ready_at = None;
@@ -310,7 +310,7 @@ impl<'a> Level<'a> {
 
     /// The time at which somebody decided an approval step.
     fn decided_at(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
-        let is_approval = matches!(self.section.kind(node), NodeKind::Approval(_));
+        let is_approval = matches!(self.section.kind(node), NodeKind::Wait(_));
         self.ends[node.0 as usize].filter(|_| is_approval).map(|end| end.max(ready))
     }
 

@@ -21,7 +21,7 @@ pub struct CommandBatch {
     /// The term of the proposing leader. If the entry has another term, the whole batch is dropped.
     pub term: Term,
     pub at: LogTime,
-    /// Wall time, for display only.
+    /// Wall time, for display and for steps that wait for one.
     pub wall: WallTime,
     pub commands: Vec<Command>,
 }
@@ -153,6 +153,8 @@ pub enum NodeDecision {
     Section(Payload),
     /// The items of a map, as a JSON list.
     Items(Payload),
+    /// The time for which a step with `at` waits.
+    WaitUntil(WallTime),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -16,6 +16,8 @@ pub struct ApplyOutput {
     pub replies: Vec<Reply>,
     /// Effects in the order in which the leader performs them; followers drop them.
     pub effects: Vec<Effect>,
+    /// Children whose steps have ended. They are cancelled before the entry ends.
+    pub(crate) orphans: Vec<RunNo>,
 }
 
 impl ApplyOutput {

@@ -190,7 +190,7 @@ impl EvaluatorThread {
     }
 }
 
-/// Evaluates a request; `None` if it needs a human. Payloads are inlined, whatever their size. A
+/// Evaluates a request; `None` if it needs a human or a run. Payloads are inlined, whatever their size. A
 /// panic fails the step: an unresolved request would go to the next leader and panic there too.
 pub fn evaluate(
     request: &DecisionRequest,
@@ -215,6 +215,10 @@ fn compute_decision(
     let read = &mut |text| catalog.large_value(text).map_err(|error| error.to_string());
     let decision = match kind {
         DecisionKind::Approval { .. } => return None,
+        DecisionKind::Child(_) => return None,
+        DecisionKind::Time(text) => graph::Wait::parse_time(text)
+            .map(NodeDecision::WaitUntil)
+            .map_err(|error| truncate_reason(&error.to_string()).to_owned()),
         DecisionKind::Condition { when, parameters, states, has_failed } => {
             // Load only the large values that the condition mentions.
             let parameters =

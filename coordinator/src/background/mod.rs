@@ -2,6 +2,7 @@
 
 pub mod archive_mirror;
 pub(crate) mod archiver;
+pub mod child_runs;
 pub mod condition_evaluator;
 pub(crate) mod leader_state;
 pub(crate) mod notifications;

@@ -152,7 +152,9 @@ fn run_daemon(
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
         .with_stores(blobs.locator(), output.clone());
+    let child_starter = crate::background::child_runs::LateChildStarter::default();
     let config = CoordinatorConfig {
+        child_starter: Some(child_starter.clone()),
         initial_log,
         peers: members.as_ref().map(ClusterMember::parts),
         election_timeout: Some(arguments.elect_after),

@@ -280,10 +280,10 @@ impl Watcher {
 
     fn is_selected(&self, indices: &[u32], status: NodeStatus, attempt: u32) -> bool {
         let is_retry = attempt > 1 && matches!(status, NodeStatus::Ready | NodeStatus::Waiting);
-        let is_approval = attempt <= 1 && status == NodeStatus::Waiting;
+        let is_wait = attempt <= 1 && status == NodeStatus::Waiting;
         match self.detail {
             WatchDetail::AllChanges => true,
-            WatchDetail::Steps if is_approval => true,
+            WatchDetail::Steps if is_wait => true,
             WatchDetail::Steps if indices.is_empty() => status.has_ended() || is_retry,
             WatchDetail::Steps => {
                 is_retry || (status.has_ended() && status != NodeStatus::Succeeded)
@@ -330,6 +330,10 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     let number = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
     let reports_end = is_retry || (status.has_ended() && *status != NodeStatus::Skipped);
     let ended = if reports_end { attempt_end(&record, number) } else { None };
+    // The last poll of a cancelled step is not its result.
+    let ended = ended.filter(|(_, end)| {
+        *status != NodeStatus::Cancelled || end.status != dagmar_common::record::AttemptStatus::Failed
+    });
     let at = match &ended {
         Some((at, _)) if *at > WallTime(0) => *at,
         // The step had no process, or its end was not seen.

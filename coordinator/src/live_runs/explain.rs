@@ -214,6 +214,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format!("attempt {attempt} is running on worker {worker}")
         }
         WaitReason::Approval { prompt } => prompt.to_string(),
+        WaitReason::Waiting { description } => description.to_string(),
         WaitReason::Mutex { name, attempt, .. } => {
             format!("attempt {attempt} is waiting for the mutex `{name}`")
         }

@@ -15,3 +15,4 @@ pub mod python_values;
 pub mod resident_release;
 pub mod unreachable_steps;
 pub mod values;
+pub mod waits;

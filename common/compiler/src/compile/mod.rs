@@ -16,7 +16,7 @@ use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
     Section, SectionBuilder, StepDescription, Task, ValueDefaults, propagate_between_tasks,
 };
-use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_common::ids::{WaitNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use references::StepReferences;
 use symbols::SymbolTable;
 
@@ -120,9 +120,9 @@ impl Lowering {
             StepKind::Composite(composite) => {
                 NodeKind::Composite(self.composite(*composite, report))
             }
-            StepKind::Approval { message } => {
-                self.graph.approvals.push(message.to_owned());
-                NodeKind::Approval(ApprovalNo(self.graph.approvals.len() as u32 - 1))
+            StepKind::Wait(wait) => {
+                self.graph.waits.push(*wait);
+                NodeKind::Wait(WaitNo(self.graph.waits.len() as u32 - 1))
             }
             StepKind::Success => NodeKind::Success,
             StepKind::Fail => NodeKind::Fail,

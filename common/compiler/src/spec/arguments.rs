@@ -14,7 +14,7 @@ use crate::source::{SourceSpan, Spanned};
 use crate::yaml::{View, Yaml, to_value};
 
 /// The keys that can refer to parameters.
-const REFERRING_KEYS: [&str; 4] = ["with", "catalog", "env", "message"];
+const REFERRING_KEYS: [&str; 5] = ["with", "catalog", "env", "message", "at"];
 /// How far below such a key a reference can be: `catalog: {put: [NAME]}`.
 const REFERENCE_DEPTH_MAX: u32 = 2;
 
@@ -93,9 +93,7 @@ pub(super) fn references(
 ) -> Vec<Spanned<String>> {
     let names: BTreeSet<&str> = match kind {
         StepKind::Task(task) => task.referenced_names().collect(),
-        StepKind::Approval { message } => {
-            Template(message).placeholders().map(|placeholder| placeholder.name()).collect()
-        }
+        StepKind::Wait(wait) => wait.referenced_names().collect(),
         StepKind::Composite(composite) => match &composite.mode {
             ModeSpec::Nested { arguments } | ModeSpec::Dynamic { arguments, .. } => {
                 arguments.iter().filter_map(StepArgument::source).collect()

@@ -19,7 +19,7 @@ pub(crate) fn read(
 ) -> Option<Function> {
     let kind = step.get("command_type");
     let kind = kind.map(|kind| read_type(kind, report));
-    let Some(field) = step.get("command") else {
+    let Some(field) = step.get("command").or_else(|| step.get("until")) else {
         let message = format!("step `{}` is missing `command`", sanitize(name.value));
         if !step.has_misspelling_of("command") {
             let help = "for a step that does nothing, use `type: stub`";
@@ -176,7 +176,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
         View::Invalid => None,
         View::Map(_) => field.reject("a string or a list of arguments", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
-            reject(field.span(), "`command` must not be empty".to_owned(), report);
+            reject(field.span(), format!("`{}` must not be empty", field.key.value), report);
             None
         }
         View::Scalar(scalar) => {

@@ -28,8 +28,9 @@ mod schedule;
 pub(crate) mod secrets;
 mod step;
 mod unknown_keys;
+mod wait;
 
-use dagmar_common::graph::{
+use dagmar_common::graph::{Wait, 
     CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
     ValueConversion,
 };
@@ -97,9 +98,7 @@ pub(crate) struct ConditionSpec {
 pub(crate) enum StepKind<'t> {
     Task(Box<Task>),
     Composite(Box<CompositeSpec<'t>>),
-    Approval {
-        message: &'t str,
-    },
+    Wait(Box<Wait>),
     Stub,
     Success,
     Fail,

@@ -1,7 +1,7 @@
 //! Parsing of a step of any type.
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::limits::{CONDITION_BYTES_MAX, STEP_DESCRIPTION_BYTES_MAX};
+use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
 use dagmar_common::template::Template;
 
 use super::defaults::{Defaults, min_time_limit};
@@ -9,7 +9,7 @@ use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
 use super::{
     ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, cache, catalog, command, composite,
-    magnus_requests, retry_and_limits, returns, reuse, secrets,
+    magnus_requests, retry_and_limits, returns, reuse, secrets, wait,
 };
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -58,7 +58,9 @@ pub(crate) fn read<'t>(
         },
         kind: match kind {
             Some("task") => read_task(name, &fields, defaults, report),
-            Some("approval") => read_approval(&fields, report),
+            Some("approval") => wait::read_approval(&fields, report),
+ Some("wait") => wait::read_wait(name, &fields, defaults, report),
+ Some("run") => wait::read_run(name, &fields, report),
             Some("stub") => StepKind::Stub,
             Some("success") => StepKind::Success,
             Some("fail") => StepKind::Fail,
@@ -106,6 +108,8 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
         Some("loop") => (key_tables::LOOP, "a loop"),
         Some("stub") => (key_tables::STUB, "a stub"),
         Some("approval") => (key_tables::APPROVAL, "an approval"),
+ Some("wait") => (key_tables::WAIT, "a step of `type: wait`"),
+ Some("run") => (key_tables::RUN, "a step of `type: run`"),
         Some("success" | "fail") => (key_tables::TERMINAL, "a terminal"),
         _ => (key_tables::UNSUPPORTED_STEP, "a step"),
     }
@@ -157,15 +161,6 @@ fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
     }
 }
 
-fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'t> {
-    let message = fields.text("message", report);
-    if let Some(message) = message.filter(|text| text.value.len() > CONDITION_BYTES_MAX) {
-        let text = format!("`message` is longer than {CONDITION_BYTES_MAX} bytes");
-        report.error(DiagnosticCode::TooLarge, message.span, text);
-    }
-    StepKind::Approval { message: message.map_or("", |text| text.value) }
-}
-
 fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
     if let View::Scalar(scalar) = field.value.view() {
@@ -193,13 +188,14 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     needs
 }
 
-fn read_task<'t>(
+pub(super) fn read_task<'t>(
     name: Spanned<&'t str>,
     fields: &Fields<'t>,
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
-    let policy = retry_and_limits::read(fields, report);
+    let mut policy = retry_and_limits::read(fields, report);
+ wait::read_poll_policy(fields, &mut policy, report);
     let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
     let settings = Defaults { is_resident, ..defaults.with_overrides(fields, report) };
     let returns = fields.get("returns").map(|field| returns::read(field, report));
@@ -240,6 +236,9 @@ fn read_task<'t>(
     if settings.is_resident {
         reuse::check(&task, fields, report);
     }
-    cache::apply(settings.caching, fields, &mut task, report);
+    // A poll asks about the present, so it never takes the pipeline's `cache`.
+    if task.poll.is_none() {
+        cache::apply(settings.caching, fields, &mut task, report);
+    }
     StepKind::Task(Box::new(task))
 }

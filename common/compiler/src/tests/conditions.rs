@@ -119,7 +119,7 @@ fn an_approval_is_requested_once_its_condition_is_true() {
 ";
     let graph = graph(text);
     let message = |node| match graph.root().kind(NodeNo(node)) {
-        dagmar_common::graph::NodeKind::Approval(approval) => graph.approval_message(approval),
+        dagmar_common::graph::NodeKind::Wait(wait) => graph.wait(wait).keys().remove(0).1,
         other => panic!("{other:?}"),
     };
     assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);

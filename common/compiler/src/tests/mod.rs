@@ -13,6 +13,7 @@ mod python_values;
 mod random;
 mod references;
 mod rendering;
+mod waits;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 
@@ -53,7 +54,7 @@ fn format_section(section: &Section) -> String {
         let kind = match section.kind(node) {
             NodeKind::Task(_) => "",
             NodeKind::Composite(_) => "[]",
-            NodeKind::Approval(_) => "?",
+            NodeKind::Wait(_) => "?",
             NodeKind::Stub => "~",
             NodeKind::Success => "+",
             NodeKind::Fail => "-",

@@ -156,7 +156,7 @@ error[E0127]: unknown step type `x\\u{1b}y`
   |                          ^^^^^^
   |
   = help: expected one of: task, stub, map, parallel, conditional, loop, dag,
-          section, approval, success, fail
+          section, approval, wait, run, success, fail
 
 Found 2 errors.
 ",

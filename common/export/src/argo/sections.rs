@@ -23,7 +23,7 @@ impl Writer<'_> {
         let (section, is_root) = (graph.section(number), number == SectionNo(0));
         let mut tasks = Vec::new();
         for node in section.nodes() {
-            if !self.has_pod(number, node) {
+            if !self.is_task(number, node) {
                 continue;
             }
             let path = if is_root {
@@ -37,7 +37,10 @@ impl Writer<'_> {
                 NodeKind::Composite(composite) => {
                     (self.composite(composite, section.name(node), description), "path")
                 }
-                _ => continue,
+                _ => match crate::wait_seconds(graph, number, node) {
+                    Some(seconds) => (self.suspend(seconds, description), "step"),
+                    None => continue,
+                },
             };
             let mut task = json!({
                 "name": task_name(section, node),
@@ -51,6 +54,19 @@ impl Writer<'_> {
             tasks.push(task);
         }
         self.dag(name, tasks, !is_root)
+    }
+
+    /// Adds a template that waits without a pod, and returns its name.
+    fn suspend(&mut self, seconds: u64, description: Option<&str>) -> String {
+        let name = self.unique_name(format!("wait-{}", self.templates.len()));
+        let mut template = json!({
+            "name": name,
+            "inputs": { "parameters": [{ "name": "step" }] },
+            "suspend": { "duration": seconds.to_string() },
+        });
+        annotate(&mut template, description);
+        self.templates.push(template);
+        name
     }
 
     /// Adds a template with tasks, and returns its name.
@@ -154,13 +170,14 @@ impl Writer<'_> {
 
     /// Whether a node is a task of the workflow. Stubs and terminals need no pod, and top-level
     /// finalizers run in the exit handler.
-    fn has_pod(&self, section: SectionNo, node: NodeNo) -> bool {
+    fn is_task(&self, section: SectionNo, node: NodeNo) -> bool {
         let is_finalizer = || {
             let condition = self.graph.condition(section, node);
             condition.is_some_and(|condition| condition.finalizer.is_some())
         };
         let kind = self.graph.section(section).kind(node);
-        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_))
+        let waits = crate::wait_seconds(self.graph, section, node).is_some();
+        (waits || matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_)))
             && !(section == SectionNo(0) && is_finalizer())
     }
 
@@ -176,7 +193,7 @@ impl Writer<'_> {
             let is_finalizer =
                 |node| self.graph.condition(number, node).is_some_and(|item| item.ends_section);
             let others =
-                section.nodes().filter(|item| self.has_pod(number, *item) && !is_finalizer(*item));
+                section.nodes().filter(|item| self.is_task(number, *item) && !is_finalizer(*item));
             sources.extend(others.map(|other| (other, RequiredResult::Ended)));
         }
         sources.sort_by_key(|(source, _)| *source);
@@ -206,7 +223,7 @@ impl Writer<'_> {
         let section = self.graph.section(number);
         for source in section.nodes() {
             for (kind, _) in section.edges(source).iter().filter(|(_, target)| *target == node) {
-                if !self.has_pod(number, source) {
+                if !self.is_task(number, source) {
                     self.collect_predecessors(
                         number,
                         source,

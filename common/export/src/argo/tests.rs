@@ -256,3 +256,18 @@ steps:
     });
     assert_eq!(descriptions.collect::<Vec<_>>(), ["Fits { { {workflow.name}}", "All items"]);
 }
+
+#[test]
+fn a_duration_suspends_the_workflow_and_other_waits_are_refused() {
+    let steps = "steps: {a: {type: wait, for: 2m}, b: {command: x, needs: [a]}}";
+    assert!(dependencies(steps).starts_with("a: -\nb: (a.Succeeded"));
+    assert!(exported(steps, "").to_string().contains(r#""suspend":{"duration":"120"}"#));
+    let steps = "
+steps:
+  a: {type: wait, at: '2026-12-01T06:00:00Z'}
+  b: {type: wait, until: x}
+  c: {type: wait, for: 1m, when: 1 > 2}
+  d: {type: run, pipeline: report}
+";
+    assert_eq!(export_text(steps, "").expect_err("unsupported steps").len(), 4);
+}

@@ -1,6 +1,6 @@
 //! The states of a section, and the containers in which its steps run.
 
-use dagmar_common::graph::{MEMORY, NodeKind, Section, Task, amount_of};
+use dagmar_common::graph::{Graph, MEMORY, NodeKind, Task, amount_of};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
@@ -44,7 +44,7 @@ impl Writer<'_> {
             let previous = levels.clone();
             for node in section.nodes() {
                 for target in section.edges(node).targets {
-                    let min_level = levels[node.0 as usize] + usize::from(is_step(section, node));
+                    let min_level = levels[node.0 as usize] + usize::from(is_step(self.graph, number, node));
                     levels[target.0 as usize] = levels[target.0 as usize].max(min_level);
                 }
             }
@@ -54,7 +54,7 @@ impl Writer<'_> {
         }
         let last = levels.iter().max().map_or(0, |last| last + 1);
         let mut rounds = vec![Vec::new(); 2 * last];
-        for node in section.nodes().filter(|node| is_step(section, *node)) {
+        for node in section.nodes().filter(|node| is_step(self.graph, number, *node)) {
             match (is_finalizer(node), number == SectionNo(0)) {
                 // Top-level finalizers run when the run is finalized.
                 (true, true) => {}
@@ -78,8 +78,10 @@ impl Writer<'_> {
                 let task = self.graph.task(task).clone();
                 self.container(Some((path_expression(&step, context), Some(&task))))
             }
-            // An approval is exported only if it is disabled.
-            NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
+            NodeKind::Wait(_) => {
+                json!({ "Type": "Wait", "Seconds": crate::wait_seconds(self.graph, number, node) })
+            }
+            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 json!({ "Type": "Pass" })
             }
         };
@@ -90,8 +92,11 @@ impl Writer<'_> {
         if let Some(state) = state.as_object_mut() {
             state.remove("End");
         }
-        state["Catch"] =
+        // A wait cannot fail, and must not have a catcher.
+ if !matches!(kind, NodeKind::Wait(_)) {
+state["Catch"] =
             json!([{ "ErrorEquals": ["States.ALL"], "ResultPath": null, "Next": ended }]);
+}
         json!({ "StartAt": name, "States": { &name: state, &ended: { "Type": "Succeed" } } })
     }
 
@@ -179,6 +184,7 @@ pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
-fn is_step(section: &Section, node: NodeNo) -> bool {
-    matches!(section.kind(node), NodeKind::Task(_) | NodeKind::Composite(_))
+fn is_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
+    matches!(graph.section(section).kind(node), NodeKind::Task(_) | NodeKind::Composite(_))
+        || crate::wait_seconds(graph, section, node).is_some()
 }

@@ -137,3 +137,12 @@ fn matrices_batches_and_allowed_failures_are_exported() {
         assert_eq!(map(keys).as_ref(), Ok(&plain), "{keys}");
     }
 }
+
+#[test]
+fn a_duration_becomes_a_wait_state() {
+    let text = machine("steps: {a: {type: wait, for: 1500ms}, b: {command: x, needs: [a]}}");
+    let machine: Json = serde_json::from_str(&text.expect("a supported pipeline")).expect("JSON");
+    let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of a"];
+    let expected = serde_json::json!({ "Type": "Wait", "Seconds": 2, "Next": "a has ended" });
+    assert_eq!(round["Branches"][0]["States"]["a"], expected);
+}

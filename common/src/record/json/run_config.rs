@@ -239,7 +239,13 @@ fn write_step<W: Write>(
     match kind {
         NodeKind::Task(number) => write_task(json, graph.task(number))?,
         NodeKind::Composite(number) => write_composite(json, graph, number, &internal_name)?,
-        NodeKind::Approval(number) => json.text_field("message", graph.approval_message(number))?,
+        NodeKind::Wait(number) => {
+            let wait = graph.wait(number);
+            wait.keys().iter().try_for_each(|(key, text)| json.text_field(key, text))?;
+            if !wait.arguments().is_empty() {
+                write_with(json, wait.arguments())?;
+            }
+        }
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     json.end_object()
@@ -274,6 +280,11 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
             }
         }
         Function::Noop => json.text_field("command_type", "noop")?,
+    }
+    if let Some(poll) = task.poll {
+        json.object_field("poll")?;
+        poll.keys().try_for_each(|(key, text)| json.text_field(key, &text))?;
+        json.end_object()?;
     }
     if !task.returns.is_empty() {
         json.array_field("returns")?;

@@ -71,6 +71,7 @@ impl<'a> StepIndex<'a> {
 /// The `step_type` of Magnus's run logs.
 pub(super) fn step_type(graph: &Graph, kind: NodeKind) -> &'static str {
     match kind {
+        NodeKind::Task(task) if graph.task(task).poll.is_some() => "wait",
         NodeKind::Task(_) => "task",
         NodeKind::Composite(composite) => match &graph.composite(composite).mode {
             CompositeMode::Map { .. } => "map",
@@ -79,7 +80,7 @@ pub(super) fn step_type(graph: &Graph, kind: NodeKind) -> &'static str {
             CompositeMode::Conditional { .. } => "conditional",
             CompositeMode::Loop { .. } => "loop",
         },
-        NodeKind::Approval(_) => "approval",
+        NodeKind::Wait(wait) => graph.wait(wait).type_name(),
         NodeKind::Stub => "stub",
         NodeKind::Success => "success",
         NodeKind::Fail => "fail",

@@ -65,9 +65,9 @@ fn rows_with(
         ends_section,
     }];
     if let Some(message) = approval {
-        graph.approvals = vec![message.to_owned()];
+        graph.waits = vec![crate::graph::Wait::Approval { message: message.to_owned(), timeout: None }];
         let old_kind = graph.root().kind(node);
-        let approval = NodeKind::Approval(crate::ids::ApprovalNo(0));
+        let approval = NodeKind::Wait(crate::ids::WaitNo(0));
         graph.sections[0].map_kinds(|kind| if kind == old_kind { approval } else { kind });
     }
     let mut run_log = fixture::run_log();

@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Handles the runs that have ended in this entry.
-    pub(super) fn after_runs_ended(&mut self, _entry: EntryContext, out: &mut ApplyOutput) {
+    pub(super) fn after_runs_ended(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         let ended = out.effects.iter().filter_map(|effect| match effect {
             Effect::Event(RunEvent::RunEnded { run, .. }) => Some(*run),
             _ => None,
@@ -139,8 +139,10 @@ impl State {
         for run in ended.collect::<Vec<RunNo>>() {
             if let Some(slot) = self.runs.slot(run) {
                 self.release_from_pipeline(slot);
+                self.report_to_parent(slot, entry, out);
             }
         }
+        self.cancel_orphans(out);
     }
 
     /// Records the result of a run in its deployed pipeline, and triggers those downstream.

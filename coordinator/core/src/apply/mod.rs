@@ -1,6 +1,7 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
 mod admission;
+mod children;
 mod decisions;
 mod outcomes;
 mod pipelines;
@@ -81,7 +82,7 @@ impl State {
             Command::Cancel { request, run, reason } => {
                 self.on_cancel(entry, request, &run, &reason)
             }
-            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by),
+            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by, out),
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
             Command::Hello(hello) => self.on_hello(entry, hello, out),
             Command::WorkerReady { worker, incarnation, session, reacquire } => {
@@ -163,6 +164,11 @@ impl State {
                 TimerEvent::Backoff { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };
                     self.turn(slot, entry, out).on_backoff_expired(node);
+                }
+                TimerEvent::Wait { run, node } => {
+                    let Some(slot) = self.runs.slot(run) else { continue };
+                    self.turn(slot, entry, out).on_wait_timer(node);
+                    self.enqueue_run(slot);
                 }
                 TimerEvent::FinalizerTimeLimit { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };

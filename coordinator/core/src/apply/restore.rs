@@ -46,7 +46,8 @@ impl State {
         }
     }
 
-    /// Removes a run and all references to it from the state.
+    /// Removes a run and all references to it from the state. Its parent and its children learn of
+    /// that from the first leader, in `resume_waits`.
     fn abandon(&mut self, slot: u32) {
         let number = self.runs.get(slot).number;
         assert_eq!(self.runs.get(slot).leases, 0, "a restore has ended all leases");
@@ -57,6 +58,7 @@ impl State {
         for index in 0..self.timers.rows.len() as u32 {
             let Some(event) = self.timers.rows.get(index).event else { continue };
             let (TimerEvent::Backoff { run, .. }
+            | TimerEvent::Wait { run, .. }
             | TimerEvent::RunTimeLimit { run }
             | TimerEvent::FinalizerTimeLimit { run, .. }) = event;
             if run == number {
@@ -97,6 +99,6 @@ fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {
             let body = graph.section(body);
             body.nodes().any(|no| may_be_non_idempotent(graph, body.kind(no)))
         }),
-        NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
+        NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
     }
 }

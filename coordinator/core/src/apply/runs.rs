@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::ids::{Digest, RequestId, RunId};
 
-use crate::effect::{Refusal, Reply};
+use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::EntryContext;
 use crate::state::run::{AgendaItem, StopReason};
 use crate::state::{RunLocation, State};
@@ -42,6 +42,7 @@ impl State {
         request: RequestId,
         run: &RunId,
         by: Option<String>,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let mut content = b"pause\0".to_vec();
         content.push(u8::from(by.is_some()));
@@ -51,6 +52,7 @@ impl State {
                 Err(refusal) => Reply::Refused(refusal),
                 Ok(slot) => {
                     state.runs.get_mut(slot).paused_by = by.map(Arc::from);
+ state.request_children(slot, out);
                     state.touch(slot);
                     Reply::Done
                 }

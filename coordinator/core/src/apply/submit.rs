@@ -94,6 +94,7 @@ impl State {
             Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
         })?;
         self.check_ticket(&submit.run, &context.fields)?;
+        let parent = self.find_parent(&context.fields, generation)?;
         let id = self.free_run_id(&submit, generation)?;
         self.require_staged(&submit.graph, StagedPart::Graph)?;
         self.require_staged(&submit.parameters, StagedPart::Parameters)?;
@@ -125,6 +126,9 @@ impl State {
         let mut turn = self.turn(slot, entry, out);
         turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
         self.admit_or_queue(slot, entry);
+        if let Some((parent, row)) = parent {
+            self.turn(parent, entry, out).on_child_started(row, (number, id.clone()));
+        }
         Ok((id, number))
     }
 
@@ -259,6 +263,7 @@ fn new_run(
         deciding: Default::default(),
         awaiting_content: Default::default(),
         awaiting_approval: Default::default(),
+        waits: Default::default(),
         approvals: Default::default(),
         lists: Default::default(),
         decision_errors: Default::default(),

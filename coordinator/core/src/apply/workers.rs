@@ -40,6 +40,7 @@ impl State {
             run.deciding.iter().map(|node| Effect::Decide { run: run.number, node: *node })
         });
         out.effects.extend(decisions);
+        self.resume_waits(entry, out);
         Reply::Done
     }
 

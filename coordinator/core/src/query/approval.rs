@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{sanitize, shell_quote};
-use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, display};
 use dagmar_common::step_path::format_step_reference;
@@ -74,7 +73,6 @@ impl RunRow {
         if !self.awaiting_approval.contains(&row) {
             return None;
         }
-        let NodeKind::Approval(approval) = self.kind(row) else { return None };
-        self.bind_message(row, self.graph.graph.approval_message(approval)).ok()
+        self.bind_text(row, self.wait_at(row)?).ok()
     }
 }

@@ -23,8 +23,10 @@ impl RunRow {
     pub(crate) fn check_binding(&self, row: u32) -> Result<(), BindError> {
         match self.kind(row) {
             NodeKind::Task(task) => self.bind(row, &self.graph.tasks[task.0 as usize]).map(|_| ()),
-            NodeKind::Approval(approval) => {
-                self.bind_message(row, self.graph.graph.approval_message(approval)).map(|_| ())
+            NodeKind::Wait(wait) => {
+                let wait = self.graph.graph.wait(wait);
+                self.bind_text(row, wait)?;
+                self.bind_arguments(row, wait).map(|_| ())
             }
             _ => Ok(()),
         }
@@ -41,11 +43,6 @@ impl RunRow {
             function.cold_start = true;
         }
         Ok(bound)
-    }
-
-    pub(super) fn bind_message(&self, row: u32, message: &str) -> Result<String, BindError> {
-        let result = Template(message).to_message(&|name| scope::find(self, row, name));
-        result.map_err(|error| BindError::in_template("message", message, error))
     }
 
     /// Whether the `env` of a nested step depends on more than the parameters of the run.

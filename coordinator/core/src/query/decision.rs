@@ -39,6 +39,10 @@ pub enum DecisionKind {
     },
     /// A user's decision; the leader only sends notifications.
     Approval { message: String },
+    /// The time that this text stands for.
+    Time(String),
+    /// A run to submit. Only a failure to do so is a decision.
+    Child(Box<super::ChildRequest>),
     /// The items of a map that does not simply iterate over a list in the state.
     Items(ItemsRequest),
     /// The graph of a section that a step generated.
@@ -64,6 +68,9 @@ impl State {
         let request = |kind| DecisionRequest { run, node, ticket: row.nodes.get(node).at, kind };
         if let Some(message) = row.approval_message(node) {
             return Some(request(DecisionKind::Approval { message }));
+        }
+        if row.waits.contains_key(&node) {
+            return row.wait_decision(node).map(request);
         }
         if row.awaiting_content.contains(&node)
             && let Some(items) = row.items_request(node)

@@ -31,7 +31,7 @@ impl RunRow {
         };
         if !summary.status.has_ended() {
             return match location {
-                FrameLocation::Open { first } => self.approval_prompt(first + no.0),
+                FrameLocation::Open { first } => self.describe_wait(first + no.0).unwrap_or_default(),
                 _ => String::new(),
             };
         }
@@ -74,7 +74,7 @@ impl RunRow {
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
             EndReason::SectionError => format!("cannot run section: {}", error()),
-            EndReason::BindError => error().to_owned(),
+            EndReason::BindError | EndReason::WaitEnded => error().to_owned(),
             EndReason::ItemsError => format!("cannot list the items: {}", error()),
             EndReason::FailuresAllowed => group().map_or_else(String::new, |group| {
                 let (failed, count) = (group.failed_frame_count(), group.frame_count());

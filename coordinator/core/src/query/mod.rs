@@ -15,6 +15,7 @@ pub(crate) mod scope;
 mod start;
 mod totals;
 mod wait_reasons;
+mod waits;
 mod worker;
 
 pub use approval::{PendingApproval, pending_approvals};
@@ -25,4 +26,5 @@ pub use run_view::RunView;
 pub use running::RunningTrials;
 pub use totals::StateTotals;
 pub use wait_reasons::{UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons};
+pub use waits::ChildRequest;
 pub use worker::{LeaseView, WorkerView};

@@ -73,6 +73,10 @@ pub enum WaitReason {
         /// The prompt, and the command that answers it.
         prompt: Arc<str>,
     },
+    /// The step waits for a time, a child run or its next poll.
+    Waiting {
+ description: Arc<str>,
+ },
     /// The step waits for its mutex.
     Mutex {
         name: Arc<str>,
@@ -216,7 +220,7 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             let node = run.nodes.get(row);
             let is_waiting = node.status == NodeStatus::Waiting
                 && !node.flags.has(NodeFlags::BACKOFF)
-                && run.approval_message(row).is_none();
+                && !run.waits.contains_key(&row);
             if is_waiting || node.status.has_ended() {
                 continue;
             }
@@ -253,17 +257,22 @@ fn add_node_reasons(
 ) {
     let node = run.nodes.get(row);
     let attempt = run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1;
+    let description = run.describe_wait(row).map(Arc::<str>::from);
     match node.status {
+        NodeStatus::Waiting if description.is_some() => {
+            reasons.extend(description.map(|description| {
+                if run.awaiting_approval.contains(&row) {
+                    WaitReason::Approval { prompt: description }
+                } else {
+                    WaitReason::Waiting { description }
+                }
+            }));
+        }
         NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
             let until = state.timers.rows.get(node.link).deadline;
             reasons.push(WaitReason::Backoff { until, attempt });
         }
-        NodeStatus::Waiting => match run.approval_message(row) {
-            Some(_) => {
-                reasons.push(WaitReason::Approval { prompt: run.approval_prompt(row).into() });
-            }
-            None => add_upstream_reasons(running, run, row, reasons),
-        },
+        NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
         NodeStatus::Leased if run.task_of(row).is_some() => {
             let Some(lease) = state.leases.live(Fence(node.fence)) else { return };

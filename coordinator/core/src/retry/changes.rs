@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::{
+use dagmar_common::graph::{Wait, 
     Composite, CompositeMode, Condition, EdgeKind, Function, Graph, MapItems, NodeKind, Task,
     TaskCommand,
 };
@@ -344,17 +344,8 @@ impl Comparison<'_> {
             [NodeKind::Composite(earlier), NodeKind::Composite(composite)] => {
                 self.compare_composites(path, Some(earlier), composite)
             }
-            [NodeKind::Approval(earlier), NodeKind::Approval(approval)] => {
-                let [graph, changed] = self.graphs;
-                let differs = graph.approval_message(earlier) != changed.approval_message(approval);
-                let message = differs.then_some(PlanReason::DefinitionChanged("approval message"));
-                // The approval was granted for the earlier values.
-                let list = self.changes.enclosing_list(path).map(|(name, _)| name);
-                let parameters = self.external.parameters.iter().filter(|name| Some(*name) != list);
-                message
-                    .into_iter()
-                    .chain(parameters.cloned().map(PlanReason::ParameterChanged))
-                    .collect()
+            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => {
+                self.compare_waits(path, self.graphs[0].wait(earlier), self.graphs[1].wait(wait))
             }
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
@@ -374,6 +365,24 @@ impl Comparison<'_> {
                     .collect()
             }
         }
+    }
+
+    fn compare_waits(&self, path: &str, earlier: &Wait, wait: &Wait) -> Vec<PlanReason> {
+        let difference = match (earlier, wait) {
+            (Wait::Approval { message: earlier, .. }, Wait::Approval { message, .. }) => {
+                (earlier != message).then_some("approval message")
+            }
+            _ if earlier.type_name() != wait.type_name() => Some("step type"),
+            (_, Wait::Run { .. }) => (earlier != wait).then_some("child run"),
+            _ => (earlier != wait).then_some("time to wait"),
+        };
+        // An approval was granted for all of the earlier values.
+        let is_used = |name: &str| wait.is_approval() || wait.referenced_names().any(|it| it == name);
+        let list = self.changes.enclosing_list(path).map(|(name, _)| name);
+        let parameters = self.external.parameters.iter();
+        let parameters = parameters.filter(|name| Some(*name) != list && is_used(name));
+        let parameters = parameters.cloned().map(PlanReason::ParameterChanged);
+        difference.map(PlanReason::DefinitionChanged).into_iter().chain(parameters).collect()
     }
 
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {

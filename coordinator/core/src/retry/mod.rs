@@ -369,10 +369,10 @@ impl RetryPlan {
         let is_reused = has_result && !runs_again;
         let is_cache_hit =
             node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
-        // A new run needs an approval of its own.
-        let is_approved = self.source.is_none() && node.approval.is_some();
+        // A new run needs approvals, waits and children of its own.
+        let has_waited = self.source.is_none() && node.has_result_without_attempt();
         if node.attempts.is_empty()
-            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || is_approved))
+            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || has_waited))
         {
             return Ok(());
         }

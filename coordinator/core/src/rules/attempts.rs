@@ -80,6 +80,9 @@ impl RunTurn<'_> {
     pub(super) fn back_off(&mut self, row: u32, delay: Span) {
         let event = TimerEvent::Backoff { run: self.run.number, node: row };
         let timer = self.timers.set(self.entry.now + delay, event);
+        if let Some(wait) = self.run.waits.get_mut(&row) {
+            wait.next_poll = Some(self.entry.wall.plus(delay));
+        }
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = NodeStatus::Waiting;

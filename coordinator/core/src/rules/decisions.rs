@@ -49,7 +49,7 @@ impl RunTurn<'_> {
         self.request_decision(row);
     }
 
-    fn request_decision(&mut self, row: u32) {
+    pub(super) fn request_decision(&mut self, row: u32) {
         *self.ready_sequence += 1;
         let node = self.run.nodes.get_mut(row);
         node.flags.set(NodeFlags::DECIDING);
@@ -61,8 +61,14 @@ impl RunTurn<'_> {
     /// Applies the decision for a pending request.
     pub fn apply_decision(&mut self, row: u32, decision: NodeDecision) {
         let is_content = self.run.awaiting_content.contains(&row);
-        self.clear_decision_request(row);
+        if !matches!(decision, NodeDecision::WaitUntil(_)) {
+            self.clear_decision_request(row);
+        }
         match decision {
+            NodeDecision::WaitUntil(time) => self.wait_until(row, time),
+            NodeDecision::Error(error) if self.run.waits.contains_key(&row) => {
+                self.finish_wait(row, NodeStatus::Failed, error);
+            }
             NodeDecision::Approval(approval) => {
                 let status =
                     if approval.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };

@@ -146,7 +146,7 @@ impl RunTurn<'_> {
         }
         // A composite of a retried run may contain results to reuse.
         let may_reuse = self.run.imported.is_some()
-            && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Approval(_));
+            && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Wait(_));
         if self.is_stopped(row) && !may_reuse {
             let status = match self.run.stop {
                 Some(_) => NodeStatus::Cancelled,
@@ -168,8 +168,11 @@ impl RunTurn<'_> {
             self.set_finalizer_timer(row);
         }
         match self.run.kind(row) {
-            NodeKind::Task(_) => self.make_ready(row),
-            NodeKind::Approval(_) => self.await_approval(row),
+            NodeKind::Task(_) => {
+ self.start_polling(row);
+ self.make_ready(row);
+ }
+            NodeKind::Wait(wait) => self.start_wait(row, wait),
             NodeKind::Stub | NodeKind::Success => {
                 self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);
             }

@@ -94,6 +94,7 @@ impl RunTurn<'_> {
                 self.end_node(row, status, reason, NONE);
             }
         }
+        self.end_if_timed_out(row);
     }
 
     fn after_expiry(&mut self, lease: &LeaseRow, expiry: LeaseExpiry<'_>) -> AfterExpiry {

@@ -14,6 +14,7 @@ pub(crate) mod node_end;
 pub(crate) mod retry_step;
 mod reuse;
 mod staging_failures;
+mod waits;
 
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::{NodeCounts, NodeStatus};

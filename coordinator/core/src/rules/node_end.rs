@@ -33,6 +33,7 @@ impl RunTurn<'_> {
                 | EndReason::SectionError
                 | EndReason::ItemsError
                 | EndReason::BindError
+ | EndReason::WaitEnded
         );
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
@@ -53,6 +54,7 @@ impl RunTurn<'_> {
         }
         self.count_ended_step(row);
         self.clear_finalizer_timer(row);
+        self.release_wait(row);
         self.run.memory_increases.remove(&row);
         self.run.avoidances.remove(&row);
         let section = self.run.graph.graph.section(section);
@@ -94,10 +96,11 @@ impl RunTurn<'_> {
         let memory_increase = memory_increase.filter(|_| self.may_retry(row));
         let (ending, outputs) = (outcome.status, &outcome.outputs);
         let (started_at, duration) = (outcome.started_at, outcome.duration);
+        let is_unanswered = self.is_unanswered_poll(row, ending);
         if ending == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);
             self.publish_outputs(row, output_view);
-        } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() {
+        } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() && !is_unanswered {
             // The next attempt must see the same inputs as this one.
             if u32::from(number) >= self.max_attempts(row) && memory_increase.is_none() {
                 self.publish_files(row, outputs);
@@ -123,6 +126,7 @@ impl RunTurn<'_> {
         };
         self.add_trial(row, trial);
         match ending {
+            _ if is_unanswered => self.poll_again(row),
             TrialStatus::Succeeded => {
                 self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE)
             }
@@ -146,6 +150,11 @@ impl RunTurn<'_> {
 
     pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {
         let node = self.run.nodes.get_mut(row);
+        // Each poll replaces the one before, so that the state does not grow while a step waits.
+        if node.last_trial != NONE && self.run.waits.contains_key(&row) {
+            *self.run.trials.get_mut(node.last_trial) = trial;
+            return;
+        }
         trial.previous = node.last_trial;
         node.last_trial = self.run.trials.push(trial);
     }

@@ -154,6 +154,7 @@ impl RunRow {
         matches!(node.status, NodeStatus::Ready | NodeStatus::Leased)
             || node.flags.has(waiting_flags)
             || node.end_reason == EndReason::Reused
+            || node.end_reason == EndReason::WaitEnded
             || node.fence != 0
             || matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE
     }

@@ -11,11 +11,12 @@ use crate::state::composite::ItemRange;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 
 impl RunTurn<'_> {
-    /// The imported record whose result a task, approval or stub reuses.
+    /// The imported record whose result a task, wait or stub reuses.
     pub(super) fn reusable_record(&self, row: u32) -> Option<NodeRecord> {
         let may_reuse: fn(NodeStatus) -> bool = match self.run.kind(row) {
             NodeKind::Task(_) => NodeStatus::has_ended,
-            NodeKind::Approval(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
+            NodeKind::Wait(wait) if !self.run.graph.graph.wait(wait).is_approval() => NodeStatus::has_ended,
+            NodeKind::Wait(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };
         self.run.imported_at(row).filter(|record| may_reuse(record.status))

@@ -53,7 +53,7 @@ impl NodeFlags {
     pub const ISOLATED: NodeFlags = NodeFlags(32);
     /// Part of a failure handler's chain: once started, `fail_fast` does not stop it.
     pub const IN_HANDLER: NodeFlags = NodeFlags(64);
-    /// Waits for the value of its condition, for its section, or for an approval.
+    /// Waits for the value of its condition, for its section, or as a step without a process.
     pub const DECIDING: NodeFlags = NodeFlags(128);
 
     pub fn has(self, flag: NodeFlags) -> bool {
@@ -103,6 +103,8 @@ pub(crate) enum EndReason {
     FinalizerTimeout,
     /// The section that a step generated could not be compiled.
     SectionError,
+    /// A wait is over, has timed out or has failed; the run has the text.
+    WaitEnded,
     /// A user approved or rejected the node.
     ApprovalDecided,
     /// A value that the step names in `with` or in a placeholder is missing or unusable.

@@ -56,7 +56,9 @@ pub(crate) struct RunRow {
     pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
     /// The items that the leader has computed for maps, by the digest of their request.
     pub lists: BTreeMap<Digest, Value>,
-    /// Errors from evaluating a condition or compiling a section, by step path.
+    /// The waits that have started, and the tasks that are being polled.
+    pub waits: BTreeMap<u32, ActiveWait>,
+    /// Errors from evaluating a condition or compiling a section, and how waits ended, by step path.
     pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,
     /// Time limits of finalizers after a stop: the timer of each node.
     pub finalizer_timers: BTreeMap<u32, u32>,
@@ -91,6 +93,18 @@ pub(crate) struct RunRow {
     pub is_queued: bool,
     /// Whether the run is in the state's list of touched runs.
     pub is_touched: bool,
+}
+
+/// A step that waits for a user, a time, a child run or a successful poll.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ActiveWait {
+    /// Fires when the wait is over or times out.
+    pub timer: Option<u32>,
+    /// When that is due. Only for display, unless the step waits for a wall time.
+    pub ends_at: Option<WallTime>,
+    /// For display.
+    pub next_poll: Option<WallTime>,
+    pub child: Option<(RunNo, RunId)>,
 }
 
 /// An increased memory request, after the previous trial ran out of memory.

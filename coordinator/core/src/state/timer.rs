@@ -36,6 +36,11 @@ pub(crate) enum TimerEvent {
     RunTimeLimit {
         run: RunNo,
     },
+    /// A wait is over, or has timed out.
+    Wait {
+        run: RunNo,
+        node: u32,
+    },
     /// The time limit of a finalizer of a stopped run has expired.
     FinalizerTimeLimit {
         run: RunNo,

@@ -23,7 +23,7 @@ use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
 use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
-    AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason, StoredContext,
+    ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason, StoredContext,
 };
 use crate::state::staging::{StagedPayload, StagingPhase};
 use crate::state::timer::{TimerEvent, TimerRow, Timers};
@@ -73,6 +73,7 @@ numbered!(EndReason {
     FinalizerTimeout = 18,
     SectionError = 19,
     ApprovalDecided = 20,
+    WaitEnded = 25,
     ItemsError = 21,
     FailuresAllowed = 22,
     BindError = 23,
@@ -215,6 +216,7 @@ fields!(RunRow {
     is_force_cancelled,
     awaiting_content,
     awaiting_approval,
+    waits,
     approvals,
     lists,
     paused_by,
@@ -235,6 +237,7 @@ impl Pack for StoredContext {
     }
 }
 
+fields!(ActiveWait { timer, ends_at, next_poll, child });
 fields!(Avoidance { workers, until, staging_failures, last_staging_failure });
 fields!(MemoryIncrease { queue, memory, extra_attempts });
 fields!(ReadyQueue { class, head, tail, len, key, isolated });
@@ -550,6 +553,7 @@ impl Pack for TimerEvent {
             TimerEvent::Backoff { run, node } => (0_u8, run, node),
             TimerEvent::RunTimeLimit { run } => (1, run, 0),
             TimerEvent::FinalizerTimeLimit { run, node } => (2, run, node),
+ TimerEvent::Wait { run, node } => (5, run, node),
         };
         (kind, (run, node)).pack(writer);
     }
@@ -557,6 +561,7 @@ impl Pack for TimerEvent {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         match <(u8, (_, u32))>::unpack(reader)? {
             (0, (run, node)) => Ok(TimerEvent::Backoff { run, node }),
+            (5, (run, node)) => Ok(TimerEvent::Wait { run, node }),
             (1, (run, _)) => Ok(TimerEvent::RunTimeLimit { run }),
             (2, (run, node)) => Ok(TimerEvent::FinalizerTimeLimit { run, node }),
             _ => Err(RestoreError::Malformed("an unknown timer")),

@@ -1,6 +1,6 @@
 //! Builder for test graphs: steps by name, with `next`, `on_failure` and `needs`.
 
-use dagmar_common::graph::{
+use dagmar_common::graph::{Wait, 
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
     NodeKind, Placement, PythonFunction, Resources, Return, SecretSource, SectionBuilder,
@@ -35,7 +35,7 @@ pub enum StepKind {
         arguments: Option<Vec<StepArgument>>,
     },
     Stub,
-    Approval,
+    Wait(Wait),
     Map {
         items: MapItems,
         allowance: Option<FailureAllowance>,
@@ -94,7 +94,11 @@ pub fn task(name: &str) -> Step {
 }
 
 pub fn approval(name: &str) -> Step {
-    Step { kind: StepKind::Approval, ..stub(name) }
+    wait(name, Wait::Approval { message: "sure?".to_owned(), timeout: None })
+}
+
+pub fn wait(name: &str, wait: Wait) -> Step {
+    step(name, StepKind::Wait(wait))
 }
 
 pub fn stub(name: &str) -> Step {
@@ -367,9 +371,9 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
 
 fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
     match &step.kind {
-        StepKind::Approval => {
-            graph.approvals.push("sure?".to_owned());
-            NodeKind::Approval(dagmar_common::ids::ApprovalNo(graph.approvals.len() as u32 - 1))
+        StepKind::Wait(wait) => {
+            graph.waits.push(wait.clone());
+            NodeKind::Wait(dagmar_common::ids::WaitNo(graph.waits.len() as u32 - 1))
         }
         StepKind::Stub => NodeKind::Stub,
         StepKind::Success => NodeKind::Success,

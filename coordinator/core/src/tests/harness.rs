@@ -36,6 +36,8 @@ pub struct Harness {
     pub replica: State,
     entries: u64,
     pub time: u64,
+    /// How far the wall clock is ahead of log time, in microseconds.
+    pub wall_offset: i64,
     pub applied: ApplyOutput,
     /// Trials that the worker was asked to run and has not reported.
     pub running: BTreeMap<Fence, StartTrial>,
@@ -71,6 +73,7 @@ impl Harness {
             replica: State::new(),
             entries: 0,
             time: 0,
+            wall_offset: 0,
             applied: ApplyOutput::default(),
             running: BTreeMap::new(),
             statuses: BTreeMap::new(),
@@ -90,7 +93,7 @@ impl Harness {
     pub fn apply(&mut self, commands: Vec<Command>) -> Vec<Reply> {
         let index = LogIndex(self.state.last_applied().0 + 1);
         let (term, at) = (Term(1), LogTime(self.time));
-        let wall = WallTime(1_700_000_000_000_000 + self.time as i64);
+        let wall = WallTime(1_700_000_000_000_000 + self.time as i64 + self.wall_offset);
         let batch = CommandBatch { term, at, wall, commands };
         let mut bytes = Vec::new();
         stored::encode_batch(&batch, &mut bytes);
@@ -219,7 +222,7 @@ impl Harness {
                 pending.iter().filter_map(|(run, node)| self.state.decision_request(*run, *node));
             // Approvals are answered by a user.
             let pending =
-                pending.filter(|request| !matches!(request.kind, DecisionKind::Approval { .. }));
+                pending.filter(|request| !matches!(request.kind, DecisionKind::Approval { .. } | DecisionKind::Child(_)));
             let decisions: Vec<Command> =
                 pending.map(|request| decide(&request, &self.sections)).collect();
             self.apply(if decisions.is_empty() { vec![Command::Continue] } else { decisions });
@@ -398,6 +401,11 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             evaluate_condition(when, parameters, states, *has_failed)
         }
         DecisionKind::Approval { .. } => unreachable!("a user decides approvals"),
+        DecisionKind::Child(_) => unreachable!("the test submits children"),
+        DecisionKind::Time(text) => match graph::Wait::parse_time(text) {
+            Ok(time) => NodeDecision::WaitUntil(time),
+            Err(error) => NodeDecision::Error(error.to_string().into()),
+        },
         DecisionKind::Items(request) => match request.compute(&TestCatalog(sections)) {
             Ok(list) => NodeDecision::Items(Payload::Inline(list.into_bytes())),
             Err(error) => NodeDecision::Error(error.to_string().into()),

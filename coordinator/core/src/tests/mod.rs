@@ -29,3 +29,4 @@ mod retry_step;
 mod scale;
 mod upgrade;
 mod values;
+mod waits;

@@ -115,7 +115,7 @@ impl Model<'_> {
         let mut inputs = visible.clone();
         inputs.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
         let composite = match self.graph.section(number).kind(node) {
-            NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
+            NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 return (Succeeded, Values::new());
             }
             NodeKind::Task(task) => {

@@ -19,9 +19,9 @@ use super::recording::Recording;
 use super::remove_tracking;
 use crate::archive::Archive;
 
-/// Turns approvals into tasks that repeat the recorded decisions.
-pub(super) fn replay_approvals(graph: &mut Graph, reproduction: &Reproduction) {
-    if graph.approvals.is_empty() {
+/// Turns approvals, waits and child runs into tasks that repeat the recorded results.
+pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction) {
+    if graph.waits.is_empty() {
         return;
     }
     // With changes, no step behind an approval can have side effects.
@@ -35,11 +35,11 @@ pub(super) fn replay_approvals(graph: &mut Graph, reproduction: &Reproduction) {
     });
     for section in &mut graph.sections {
         section.map_kinds(|kind| match kind {
-            NodeKind::Approval(_) => NodeKind::Task(task),
+            NodeKind::Wait(_) => NodeKind::Task(task),
             other => other,
         });
     }
-    graph.approvals.clear();
+    graph.waits.clear();
 }
 
 /// The results of the steps that a reproduction with this graph may replay.
@@ -106,7 +106,7 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
         [Some(old), Some(new)] => (old, new),
         // A generated step is defined by a value, which its step may generate differently now.
         [Some(_), None] => return true,
-        [None, _] => return node.approval.is_none(),
+        [None, _] => return !node.has_result_without_attempt(),
     };
     let items = |graph| {
         let maps = enclosing(graph, &node.path).into_iter().filter_map(|mode| match mode {

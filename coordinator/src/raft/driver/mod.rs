@@ -10,6 +10,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::BootTime;
+use dagmar_coordinator_core::query::DecisionKind;
 use dagmar_coordinator_core::effect::{Effect, Reply};
 use dagmar_daemon::clock;
 use dagmar_member::{HaltReason, Member, MemberOutput, StreamEvent};
@@ -20,6 +21,7 @@ use self::counters::EndCounters;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
+use crate::background::child_runs::ChildRuns;
 use crate::background::condition_evaluator::Evaluator;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
@@ -54,6 +56,7 @@ pub struct DriverParts<L> {
     /// Archives ended runs; None if the owner of the coordinator does that.
     pub archiver: Option<Archiver>,
     pub evaluator: Evaluator,
+    pub child_runs: ChildRuns,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,
@@ -212,7 +215,7 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, disk, snapshots, archiver, evaluator, transport, .. } =
+        let DriverParts { member, disk, snapshots, archiver, evaluator, child_runs, transport, .. } =
             &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
@@ -261,6 +264,9 @@ impl<L: WorkerTransport> Driver<L> {
                 if let Some(archiver) = archiver {
                     archiver.archive(run);
                 }
+            }
+            MemberOutput::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {
+                child_runs.enqueue(&request).map_err(DriverError::Thread)?;
             }
             MemberOutput::Decide(request) => {
                 evaluator.enqueue(request).map_err(DriverError::Thread)?;

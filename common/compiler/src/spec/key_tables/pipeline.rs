@@ -8,7 +8,7 @@ use super::{Key, Keys, key};
 
 /// The table of each step type.
 pub const STEP_TABLES: &[Keys] =
-    &[TASK, MAP, PARALLEL, CONDITIONAL, LOOP, USE, FILE, APPROVAL, STUB, TERMINAL];
+    &[TASK, MAP, PARALLEL, CONDITIONAL, LOOP, USE, FILE, APPROVAL, WAIT, RUN, STUB, TERMINAL];
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
@@ -31,6 +31,8 @@ pub(crate) const TYPES: &[&str] = &[
     "dag",
     "section",
     "approval",
+    "wait",
+    "run",
     "success",
     "fail",
 ];
@@ -190,7 +192,7 @@ pub const STEP: Keys = Keys {
             "type",
             Text,
             "The step type: `task`, `map`, `parallel`, `conditional`, `loop`, `section`, `dag`, \
-             `approval`, `stub`, `success` or `fail`.",
+             `approval`, `wait`, `run`, `stub`, `success` or `fail`.",
         )
         .default("`task`"),
         DESCRIPTION,
@@ -695,12 +697,89 @@ pub const APPROVAL: Keys = Keys {
         "message",
         Text,
         "The question that the approver sees. `${name}` is replaced by that parameter.",
-    )],
+    ), key("timeout", Duration, "The step fails if nobody has decided within this time.")],
     ..Keys::new(
         "approval",
         "Approval",
         "A manual gate: waits until a person approves or rejects it with `dagmar approve`. A \
          rejection fails the step.",
+    )
+};
+
+/// A key of a task that a polled command has, too.
+const fn poll_key(name: &'static str, value: ValueType) -> Key {
+    key(name, value, "With `until`: as in a task.")
+}
+
+pub const WAIT: Keys = Keys {
+    guide: Some("guides/waiting"),
+    types: &["wait"],
+    base: Some(&STEP),
+    own: &[
+        key("for", Duration, "Waits for this duration."),
+        key(
+            "at",
+            Text,
+            "Waits until this time, in RFC 3339: `2026-12-01T06:00:00Z`. `${name}` is replaced by \
+             that parameter.",
+        ),
+        key(
+            "until",
+            COMMAND,
+            "Runs this command repeatedly until it exits with 0. The exit codes 126 and 127 fail \
+             the step; all others mean \"not yet\".",
+        ),
+        key("every", Duration, "With `until`: the pause between two polls.").default("`1m`"),
+        key(
+            "timeout",
+            Duration,
+            "With `until`: the step fails if no poll has succeeded within this time.",
+        ),
+        poll_key("command_type", OneOf(&["shell", "python", "python-lambda", "async-python"])),
+        poll_key("shell", SHELL),
+        poll_key("env", Named(&Text)),
+        poll_key("with", Named(&Any)),
+        poll_key("working_dir", Text),
+        poll_key("container", Either(&[Text, Null])),
+        poll_key("secrets", List(&Text)),
+        poll_key("returns", RETURNS),
+        poll_key("catalog", Mapping(&CATALOG)),
+        poll_key("resources", Mapping(&RESOURCES)),
+        poll_key("requires", Named(&Text)),
+        poll_key("priority", Integer),
+        poll_key("mutex", Text),
+        poll_key("pool", Text),
+        poll_key("python", Either(&[Text, Mapping(&PYTHON)])),
+        poll_key("warm", Boolean),
+        poll_key("convert_values", Boolean),
+        poll_key("import_as", Either(&[Text, List(&Text)])),
+    ],
+    ..Keys::new(
+        "wait",
+        "Wait",
+        "Waits for a duration, a time or a polled command, and holds no CPU meanwhile. It has \
+         exactly one of `for`, `at` and `until`.",
+    )
+};
+
+pub const RUN: Keys = Keys {
+    guide: Some("guides/waiting"),
+    types: &["run"],
+    base: Some(&STEP),
+    own: &[
+        key("pipeline", Text, "The name of the deployed pipeline.").required(),
+        key(
+            "with",
+            Named(&Any),
+            "The parameters of the child run. The value `$name` refers to a parameter or an \
+             upstream output.",
+        ),
+    ],
+    ..Keys::new(
+        "run",
+        "Child run",
+        "Starts a run of a deployed pipeline, and succeeds or fails with it. The child is \
+         cancelled with its parent. Needs a coordinator.",
     )
 };
 

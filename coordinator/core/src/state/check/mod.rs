@@ -58,6 +58,12 @@ impl State {
                 "run {}: its agenda and the run queue disagree",
                 run.number
             );
+            for (node, wait) in &run.waits {
+                let event = Some(TimerEvent::Wait { run: run.number, node: *node });
+                let owns_timer = wait.timer.is_none_or(|it| self.timers.rows.get(it).event == event);
+                holds!(owns_timer, "run {}: row {node} waits for another's timer", run.number);
+                holds!(!run.nodes.get(*node).status.has_ended(), "row {node} waits after its end");
+            }
             if run.is_queued {
                 queued.insert(slot);
             }
@@ -70,6 +76,7 @@ impl State {
         for row in self.timers.rows.iter() {
             let Some(due) = row.event else { continue };
             let (TimerEvent::Backoff { run, .. }
+            | TimerEvent::Wait { run, .. }
             | TimerEvent::RunTimeLimit { run }
             | TimerEvent::FinalizerTimeLimit { run, .. }) = due;
             holds!(self.runs.slot(run).is_some(), "a timer of run {run}, which does not exist");

@@ -99,7 +99,7 @@ impl RunRow {
                     frame_counts.ready += u32::from(node.status == NodeStatus::Ready);
                     frame_counts.leased += u32::from(node.status == NodeStatus::Leased);
                 }
-                NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Composite(_) => {}
+                NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Composite(_) => {}
             }
             let counts = &mut frame_counts.counts;
             match node.status {

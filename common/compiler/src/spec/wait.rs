@@ -1,0 +1,111 @@
+//! Steps that wait: `type: approval`, `type: wait` and `type: run`.
+
+use dagmar_common::graph::{PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name};
+use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_common::template::Template;
+
+use super::defaults::Defaults;
+use super::field_reader::{Field, Fields};
+use super::{StepKind, arguments, key_tables, step};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::Spanned;
+
+/// The keys that say what a step of `type: wait` waits for.
+const EVENT_KEYS: [&str; 3] = ["for", "at", "until"];
+
+pub(super) fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'t> {
+    let message = fields.get("message").and_then(|field| read_template(field, report));
+    StepKind::Wait(Box::new(Wait::Approval {
+        message: message.unwrap_or_default().to_owned(),
+        timeout: fields.get("timeout").and_then(|field| field.duration(report)),
+    }))
+}
+
+pub(super) fn read_wait<'t>(
+    name: Spanned<&'t str>,
+    fields: &Fields<'t>,
+    defaults: &Defaults<'t>,
+    report: &mut Report<'_>,
+) -> StepKind<'t> {
+    let Some(event) = fields.all().find(|field| EVENT_KEYS.contains(&field.key.value)) else {
+        if !EVENT_KEYS.iter().any(|key| fields.has_misspelling_of(key)) {
+            let message = format!("step `{}` has nothing to wait for", sanitize(name.value));
+            let help = "add `for: 10m`, `at: 2026-12-01T06:00:00Z` or `until: ./is-ready.sh`";
+            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+        }
+        return StepKind::Invalid;
+    };
+    let event_key = event.key.value;
+    for key in fields.all().map(|field| field.key).filter(|key| key.value != event_key) {
+        let help = if EVENT_KEYS.contains(&key.value) {
+            "use one step for each thing to wait for"
+        } else if event_key != "until" && key_tables::WAIT.own.iter().any(|it| it.name == key.value)
+        {
+            "this key applies only to a command that is polled with `until`"
+        } else {
+            continue;
+        };
+        let message = format!("`{}` cannot be combined with `{event_key}`", key.value);
+        report.error(DiagnosticCode::SynonymousKeys, key.span, message).help(help);
+    }
+    let wait = match event_key {
+        "for" => event.duration(report).map(Wait::Duration),
+        "at" => read_time(event, report),
+        _ => return step::read_task(name, fields, defaults, report),
+    };
+    wait.map_or(StepKind::Invalid, |wait| StepKind::Wait(Box::new(wait)))
+}
+
+/// Makes a task with `until` a polled one. Its `timeout` then covers all polls.
+pub(super) fn read_poll_policy(fields: &Fields<'_>, task: &mut Task, report: &mut Report<'_>) {
+    if fields.get("until").is_some() {
+        let every = fields.get("every").and_then(|field| field.duration(report));
+        let every = every.unwrap_or(PollPolicy::DEFAULT_INTERVAL);
+        task.poll = Some(PollPolicy { every, timeout: task.time_limit.take() });
+    }
+}
+
+pub(super) fn read_run<'t>(
+    name: Spanned<&'t str>,
+    fields: &Fields<'t>,
+    report: &mut Report<'_>,
+) -> StepKind<'t> {
+    let arguments = arguments::read(fields, report).unwrap_or_default();
+    let help = "name a deployed pipeline; to include a pipeline file, use `type: dag`";
+    let Some(field) = fields.get("pipeline") else {
+        if !fields.has_misspelling_of("pipeline") {
+            let message = format!("step `{}` is missing `pipeline`", sanitize(name.value));
+            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+        }
+        return StepKind::Invalid;
+    };
+    let Some(pipeline) = field.text(report) else { return StepKind::Invalid };
+    if !is_pipeline_name(pipeline.value) {
+        let message = format!("invalid pipeline name `{}`", sanitize(pipeline.value));
+        let help = if pipeline.value.contains('/') { help } else { PIPELINE_NAME_RULE };
+        report.error(DiagnosticCode::WrongType, pipeline.span, message).help(help);
+        return StepKind::Invalid;
+    }
+    StepKind::Wait(Box::new(Wait::Run { pipeline: pipeline.value.to_owned(), arguments }))
+}
+
+fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {
+    let text = read_template(field, report)?;
+    if Template(text).placeholders().next().is_none()
+        && let Err(error) = Wait::parse_time(text)
+    {
+        let help = "for a time of day, use a placeholder for the date: `${day}T06:00:00Z`";
+        report.error(DiagnosticCode::WrongType, field.span(), error.to_string()).help(help);
+        return None;
+    }
+    Some(Wait::Time(text.to_owned()))
+}
+
+fn read_template<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<&'t str> {
+    let text = field.text(report)?;
+    if text.value.len() > CONDITION_BYTES_MAX {
+        let message = format!("`{}` is longer than {CONDITION_BYTES_MAX} bytes", field.key.value);
+        report.error(DiagnosticCode::TooLarge, text.span, message);
+    }
+    Some(text.value)
+}

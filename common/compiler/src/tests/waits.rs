@@ -1,0 +1,44 @@
+//! Steps of `type: wait` and `type: run`.
+
+use dagmar_common::graph::{PollPolicy, Wait};
+use dagmar_common::time::Span;
+
+use super::{graph, messages};
+
+#[test]
+fn waits_compile_to_nodes_and_polls_to_tasks() {
+    let graph = graph(
+        "cache: true
+parameters: {day: today}
+steps:
+  a: {type: wait, for: 10m}
+  b: {type: wait, at: '${day}T06:00:00Z'}
+  c: {type: wait, until: ./ready.sh, timeout: 4h, env: {A: b}}
+  d: {type: run, pipeline: report, with: {since: $day}}
+  e: {type: run, pipeline: audit}
+  f: {type: run, pipeline: report}
+",
+    );
+    let time = Wait::Time("${day}T06:00:00Z".to_owned());
+    assert_eq!(graph.waits[..2], [Wait::Duration(Span::from_secs(600)), time]);
+    assert_eq!(graph.child_pipelines(), ["audit", "report"]);
+    let poll = PollPolicy { every: Span::from_secs(60), timeout: Some(Span::from_secs(14_400)) };
+    let task = &graph.tasks[0];
+    assert_eq!((task.poll, task.time_limit, &task.cache), (Some(poll), None, &None));
+}
+
+#[test]
+fn invalid_waits_are_reported_once() {
+    for (step, expected) in [
+        ("type: wait", "step `a` has nothing to wait for"),
+        ("type: wait, for: 1m, until: x", "`until` cannot be combined with `for`"),
+        ("type: wait, for: 1m, timeout: 1h", "`timeout` cannot be combined with `for`"),
+        ("type: wait, at: '2026-12-01 06:00'", "`at` must be a time with an offset"),
+        ("type: wait, until: x, cache: true", "unknown key `cache`"),
+        ("type: run", "step `a` is missing `pipeline`"),
+        ("type: run, pipeline: jobs/a.yaml", "use `type: dag`"),
+    ] {
+        let found = messages(&format!("steps: {{a: {{{step}}}}}"));
+        assert!(matches!(&*found, [only] if only.contains(expected)), "{step}: {found:?}");
+    }
+}

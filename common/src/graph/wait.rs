@@ -1,0 +1,191 @@
+//! Steps that wait without a process, and the policy of tasks that are polled.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+
+use super::codec::{DecodeError, argument_from_wire, argument_to_wire, malformed, wire};
+use super::invariants::verify_arguments;
+use super::{Graph, StepArgument, is_pipeline_name};
+use crate::error::sanitize;
+use crate::limits::CONDITION_BYTES_MAX;
+use crate::template::Template;
+use crate::time::{Span, WallTime};
+
+/// What a step without a process waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// A user's decision. The message is a [`Template`], and may be empty.
+    Approval {
+        message: String,
+        timeout: Option<Span>,
+    },
+    Duration(Span),
+    /// A [`Template`] that gives a time in RFC 3339.
+    Time(String),
+    /// The end of a run of a deployed pipeline, which the step starts.
+    Run {
+        pipeline: String,
+        arguments: Vec<StepArgument>,
+    },
+}
+
+/// Makes a task run repeatedly until it succeeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PollPolicy {
+    /// The pause between the end of one poll and the start of the next.
+    pub every: Span,
+    /// The limit for all polls together.
+    pub timeout: Option<Span>,
+}
+
+/// Why a text is not the time of a [`Wait::Time`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`at` must be a time with an offset, such as `2026-12-01T06:00:00Z`, found `{0}`")]
+pub struct InvalidTime(String);
+
+impl Wait {
+    /// The step's `type` in a pipeline file.
+    pub fn type_name(&self) -> &'static str {
+        match self {
+            Wait::Approval { .. } => "approval",
+            Wait::Duration(_) | Wait::Time(_) => "wait",
+            Wait::Run { .. } => "run",
+        }
+    }
+
+    pub fn is_approval(&self) -> bool {
+        matches!(self, Wait::Approval { .. })
+    }
+
+    /// The keys of the step other than `with`, as a pipeline file has them.
+    pub fn keys(&self) -> Vec<(&'static str, String)> {
+        match self {
+            Wait::Approval { message, timeout } => {
+                let timeout = timeout.map(|timeout| ("timeout", timeout.to_exact_text()));
+                std::iter::once(("message", message.clone())).chain(timeout).collect()
+            }
+            Wait::Duration(span) => vec![("for", span.to_exact_text())],
+            Wait::Time(time) => vec![("at", time.clone())],
+            Wait::Run { pipeline, .. } => vec![("pipeline", pipeline.clone())],
+        }
+    }
+
+    /// The entries of `with`.
+    pub fn arguments(&self) -> &[StepArgument] {
+        match self {
+            Wait::Run { arguments, .. } => arguments,
+            _ => &[],
+        }
+    }
+
+    /// The text with placeholders, after its key.
+    pub fn template(&self) -> Option<(&'static str, Template<'_>)> {
+        match self {
+            Wait::Approval { message, .. } => Some(("message", Template(message))),
+            Wait::Time(time) => Some(("at", Template(time))),
+            Wait::Duration(_) | Wait::Run { .. } => None,
+        }
+    }
+
+    /// All names that the step takes from its scope.
+    pub fn referenced_names(&self) -> impl Iterator<Item = &str> {
+        let placeholders = self.template().into_iter().flat_map(|(_, text)| text.placeholders());
+        let sources = self.arguments().iter().filter_map(StepArgument::source);
+        placeholders.map(|placeholder| placeholder.name()).chain(sources)
+    }
+
+    /// Reads the text of a [`Wait::Time`] after substitution.
+    pub fn parse_time(text: &str) -> Result<WallTime, InvalidTime> {
+        let time = text.trim().parse::<jiff::Timestamp>();
+        time.map(WallTime::from).map_err(|_| InvalidTime(sanitize(text)))
+    }
+
+    pub(super) fn verify(&self) -> Result<(), &'static str> {
+        if self.template().is_some_and(|(_, text)| text.0.len() > CONDITION_BYTES_MAX) {
+            return Err("the text is too long");
+        }
+        match self {
+            Wait::Duration(Span(0)) | Wait::Approval { timeout: Some(Span(0)), .. } => {
+                Err("the duration is zero")
+            }
+            Wait::Run { pipeline, .. } if !is_pipeline_name(pipeline) => {
+                Err("invalid pipeline name")
+            }
+            _ => verify_arguments(self.arguments()),
+        }
+    }
+
+    pub(super) fn to_wire(&self) -> wire::WaitStep {
+        use wire::wait_step::Event;
+        let event = match self {
+            Wait::Approval { message, timeout } => Event::Approval(wire::ApprovalWait {
+                message: message.clone(),
+                timeout_micros: timeout.map(|timeout| timeout.0),
+            }),
+            Wait::Duration(span) => Event::DurationMicros(span.0),
+            Wait::Time(time) => Event::Time(time.clone()),
+            Wait::Run { pipeline, arguments } => Event::Run(wire::ChildRun {
+                pipeline: pipeline.clone(),
+                arguments: arguments.iter().map(argument_to_wire).collect(),
+            }),
+        };
+        wire::WaitStep { event: Some(event) }
+    }
+
+    pub(super) fn from_wire(message: wire::WaitStep) -> Result<Wait, DecodeError> {
+        use wire::wait_step::Event;
+        Ok(match message.event.ok_or_else(|| malformed("a step waits for an unknown event"))? {
+            Event::Approval(wire::ApprovalWait { message, timeout_micros }) => {
+                Wait::Approval { message, timeout: timeout_micros.map(Span) }
+            }
+            Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
+            Event::Time(time) => Wait::Time(time),
+            Event::Run(wire::ChildRun { pipeline, arguments }) => {
+                let arguments = arguments.into_iter().map(argument_from_wire);
+                Wait::Run { pipeline, arguments: arguments.collect::<Result<_, _>>()? }
+            }
+        })
+    }
+}
+
+impl PollPolicy {
+    /// The default of `every`.
+    pub const DEFAULT_INTERVAL: Span = Span::from_secs(60);
+
+    /// The keys of the step, as a pipeline file has them.
+    pub fn keys(self) -> impl Iterator<Item = (&'static str, String)> {
+        let spans = [("every", Some(self.every)), ("timeout", self.timeout)];
+        spans.into_iter().filter_map(|(key, span)| Some((key, span?.to_exact_text())))
+    }
+
+    pub(super) fn to_wire(self) -> wire::PollPolicy {
+        wire::PollPolicy { every_micros: self.every.0, timeout_micros: self.timeout.map(|it| it.0) }
+    }
+
+    pub(super) fn from_wire(message: wire::PollPolicy) -> Self {
+        PollPolicy { every: Span(message.every_micros), timeout: message.timeout_micros.map(Span) }
+    }
+}
+
+impl Graph {
+    /// The deployed pipelines that steps of `type: run` start: sorted, without duplicates.
+    pub fn child_pipelines(&self) -> Vec<String> {
+        let names = self.waits.iter().filter_map(|wait| match wait {
+            Wait::Run { pipeline, .. } => Some(pipeline),
+            _ => None,
+        });
+        names.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+    }
+}
+
+/// Decodes only the waits of a graph. Its other fields, which can be large, are skipped.
+pub fn decode_waits(graph: &[u8]) -> Result<Vec<Wait>, DecodeError> {
+    #[derive(prost::Message)]
+    struct GraphWaits {
+        #[prost(message, repeated, tag = "11")]
+        waits: Vec<wire::WaitStep>,
+    }
+    let message = GraphWaits::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    message.waits.into_iter().map(Wait::from_wire).collect()
+}

@@ -1,0 +1,85 @@
+//! The link between a step of `type: run` and the run that it has started.
+
+use dagmar_common::context::{ParentRun, RunContext};
+use dagmar_common::ids::RunNo;
+
+use crate::deployment::PipelineRefusal;
+use crate::effect::{ApplyOutput, Effect, Refusal};
+use crate::rules::EntryContext;
+use crate::state::{RunLocation, State};
+
+/// The link of a run to the step that waits for it. Nothing waits for the retry of a child.
+fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
+    context.deployment.as_ref()?.parent.as_ref().filter(|_| generation == 0)
+}
+
+impl State {
+    /// The slot and the row of the step for which a run is submitted, if it is a child. Refuses it
+    /// if the step has ended or has its child already.
+    pub(super) fn find_parent(
+        &self,
+        context: &RunContext,
+        generation: u32,
+    ) -> Result<Option<(u32, u32)>, Refusal> {
+        let Some(parent) = link(context, generation) else { return Ok(None) };
+        let slot = self.runs.slot(RunNo(parent.run_number)).filter(|slot| {
+            let run = self.runs.get(*slot);
+            run.needs_child(parent.row) && run.nodes.get(parent.row).at == parent.ticket
+        });
+        let slot = slot.ok_or(Refusal::Pipeline(PipelineRefusal::NotDue))?;
+        Ok(Some((slot, parent.row)))
+    }
+
+    /// Ends the step that waits for the ended run in `slot`, if there is one.
+    pub(super) fn report_to_parent(&mut self, slot: u32, entry: EntryContext, out: &mut ApplyOutput) {
+        let child = self.runs.get(slot);
+        let Some(parent) = link(&child.context.fields, child.generation) else { return };
+        let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else { return };
+        let (row, status) = (parent.row, child.status);
+        let awaited = self.runs.get(parent_slot).waits.get(&row).and_then(|it| it.child.as_ref());
+        if awaited.is_some_and(|(number, _)| *number == child.number) {
+            self.turn(parent_slot, entry, out).on_child_ended(row, status);
+            self.enqueue_run(parent_slot);
+        }
+    }
+
+    /// Cancels the children whose steps have ended in this entry.
+    pub(super) fn cancel_orphans(&mut self, out: &mut ApplyOutput) {
+        for child in std::mem::take(&mut out.orphans) {
+            self.cancel_number(child, "its parent was stopped");
+        }
+    }
+
+    /// Asks again for the children that were held back while the run was paused.
+    pub(super) fn request_children(&self, slot: u32, out: &mut ApplyOutput) {
+        let run = self.runs.get(slot);
+        let rows = run.waits.keys().filter(|row| run.needs_child(**row));
+        out.effects.extend(rows.map(|row| Effect::Decide { run: run.number, node: *row }));
+    }
+
+    /// Brings waits up to date for a new leader. After a restore, one end of a link can be gone:
+    /// the old cluster had archived that run.
+    pub(super) fn resume_waits(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
+        let (mut waiting, mut ended) = (Vec::new(), Vec::new());
+        for (slot, run) in self.runs.live() {
+            let parent = link(&run.context.fields, run.generation);
+            if parent.is_some_and(|parent| self.runs.slot(RunNo(parent.run_number)).is_none()) {
+                out.orphans.push(run.number);
+            }
+            waiting.extend((!run.waits.is_empty()).then_some(slot));
+            for (row, wait) in &run.waits {
+                let location = wait.child.as_ref().and_then(|(_, id)| self.runs.by_id.get(id));
+                if let Some(RunLocation::Archived(index)) = location {
+                    ended.push((slot, *row, self.runs.summaries.get(*index).status));
+                }
+            }
+        }
+        for slot in waiting {
+            self.turn(slot, entry, out).refresh_wait_times();
+        }
+        for (slot, row, status) in ended {
+            self.turn(slot, entry, out).on_child_ended(row, status);
+            self.enqueue_run(slot);
+        }
+    }
+}

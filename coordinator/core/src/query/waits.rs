@@ -1,0 +1,96 @@
+//! What a waiting step needs from the leader, and how it is described to users.
+
+use std::sync::Arc;
+
+use dagmar_common::context::{ParentRun, Partition, Submitter};
+use dagmar_common::graph::{BindError, Wait};
+use dagmar_common::record::display;
+use dagmar_common::value::Value;
+
+use super::decision::DecisionKind;
+use super::scope;
+use crate::state::node::{NONE, NodeFlags};
+use crate::state::run::RunRow;
+
+/// The run that a step of `type: run` needs.
+#[derive(Clone, Debug)]
+pub struct ChildRequest {
+    /// The name of a deployed pipeline.
+    pub pipeline: String,
+    /// The values of `with`.
+    pub parameters: Vec<(Arc<str>, Value)>,
+    /// That of the parent. It is the child's too, if its pipeline has partitions and `parameters`
+    /// does not select one.
+    pub partition: Option<Partition>,
+    /// Goes into the child's `RunDeployment`. At most one submission with it is accepted.
+    pub parent: ParentRun,
+    /// The user who started the parent.
+    pub submitter: Option<Submitter>,
+}
+
+impl RunRow {
+    /// The text of a wait with the values of its scope; empty if it has none.
+    pub(super) fn bind_text(&self, row: u32, wait: &Wait) -> Result<String, BindError> {
+        let Some((key, template)) = wait.template() else { return Ok(String::new()) };
+        let result = template.to_message(&|name| scope::find(self, row, name));
+        result.map_err(|error| BindError::in_template(key, template.0, error))
+    }
+
+    pub(super) fn bind_arguments(
+        &self,
+        row: u32,
+        wait: &Wait,
+    ) -> Result<Vec<(Arc<str>, Value)>, BindError> {
+        let find = |name: &str| scope::find(self, row, name);
+        wait.arguments().iter().map(|it| Ok((it.name().into(), it.resolve(&find)?))).collect()
+    }
+
+    /// What the leader has to do for the started wait at `row`, if anything.
+    pub(super) fn wait_decision(&self, row: u32) -> Option<DecisionKind> {
+        let is_paused = self.paused_by.is_some() && self.stop.is_none();
+        match self.wait_at(row)? {
+            wait @ Wait::Time(_) => Some(DecisionKind::Time(self.bind_text(row, wait).ok()?)),
+            wait @ Wait::Run { pipeline, .. } if self.needs_child(row) && !is_paused => {
+                let context = &self.context.fields;
+                Some(DecisionKind::Child(Box::new(ChildRequest {
+                    pipeline: pipeline.clone(),
+                    parameters: self.bind_arguments(row, wait).ok()?,
+                    partition: context.partition.clone(),
+                    parent: ParentRun {
+                        run_id: self.id.to_string(),
+                        step: self.path(row),
+                        depth: self.depth() + 1,
+                        run_number: self.number.0,
+                        row,
+                        ticket: self.nodes.get(row).at,
+                    },
+                    submitter: context.owner().cloned(),
+                })))
+            }
+            _ => None,
+        }
+    }
+
+    /// What the node at `row` waits for; None unless that is a user, a time, a run or its next poll.
+    pub(super) fn describe_wait(&self, row: u32) -> Option<String> {
+        let active = self.waits.get(&row)?;
+        let end = active.ends_at.map(|time| time.rfc3339_seconds());
+        let timeout = end.as_ref().map(|end| format!(" (times out at {end})")).unwrap_or_default();
+        Some(match self.wait_at(row) {
+            Some(Wait::Approval { .. }) => self.approval_prompt(row) + &timeout,
+            Some(Wait::Duration(_) | Wait::Time(_)) => format!("waiting until {}", end?),
+            Some(Wait::Run { pipeline, .. }) => match &active.child {
+                Some((_, child)) => format!("waiting for run {child}"),
+                None => format!("waiting to start a run of {pipeline}"),
+            },
+            None => {
+                let node = self.nodes.get(row);
+                let next = active.next_poll.filter(|_| node.flags.has(NodeFlags::BACKOFF))?;
+                let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
+                let exit = last.and_then(|trial| trial.reason).map(display::exit_reason);
+                let exit = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();
+                format!("not ready{exit}; next poll at {}{timeout}", next.rfc3339_seconds())
+            }
+        })
+    }
+}

@@ -1,0 +1,243 @@
+//! Steps that hold no worker while they wait: for a user, a duration, a time or a child run, and
+//! tasks between their polls.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{NodeKind, PollPolicy, Wait};
+use dagmar_common::ids::{Fence, RunId, RunNo, WaitNo};
+use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::time::{Span, WallTime};
+
+use crate::rules::RunTurn;
+use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::run::{ActiveWait, RunRow};
+use crate::state::timer::TimerEvent;
+
+/// How many runs can be nested below one that has no parent. Generated sections can form cycles
+/// that no deploy has seen. Changing this needs a new rule level.
+const CHILD_DEPTH_MAX: u32 = 8;
+
+/// The exit codes with which a shell says that a command cannot be run or found.
+const CANNOT_RUN: [u8; 2] = [126, 127];
+
+impl RunRow {
+    /// The definition of the node at `row`, if it waits without a process.
+    pub fn wait_at(&self, row: u32) -> Option<&Wait> {
+        match self.kind(row) {
+            NodeKind::Wait(wait) => Some(self.graph.graph.wait(wait)),
+            _ => None,
+        }
+    }
+
+    /// The policy of the task at `row`, if it is being polled.
+    pub fn poll_at(&self, row: u32) -> Option<PollPolicy> {
+        self.waits.get(&row)?;
+        self.graph.graph.task(self.task_of(row)?).poll
+    }
+
+    /// Whether the node at `row` waits for its child run to be submitted.
+    pub fn needs_child(&self, row: u32) -> bool {
+        self.waits.get(&row).is_some_and(|wait| wait.child.is_none())
+            && matches!(self.wait_at(row), Some(Wait::Run { .. }))
+    }
+
+    /// The number of runs above this one.
+    pub fn depth(&self) -> u32 {
+        let deployment = self.context.fields.deployment.as_ref();
+        deployment.and_then(|it| it.parent.as_ref()).map_or(0, |parent| parent.depth)
+    }
+}
+
+impl RunTurn<'_> {
+    pub(super) fn start_wait(&mut self, row: u32, number: WaitNo) {
+        let graph = self.run.graph.clone();
+        let (wait, context) = (graph.graph.wait(number), &self.run.context.fields);
+        // These runs neither follow the clock nor have effects on other pipelines.
+        if !wait.is_approval() && (context.is_mocked() || context.reproduction.is_some()) {
+            let kind = if context.is_mocked() { "a mocked run" } else { "a reproduction" };
+            return self.finish_wait(row, NodeStatus::Succeeded, format!("left out of {kind}"));
+        }
+        if matches!(wait, Wait::Run { .. }) && self.run.depth() >= CHILD_DEPTH_MAX {
+            let reason = format!("runs cannot be nested more than {CHILD_DEPTH_MAX} levels deep");
+            return self.finish_wait(row, NodeStatus::Failed, reason);
+        }
+        self.run.waits.insert(row, ActiveWait::default());
+        if let Wait::Approval { timeout: Some(span), .. } | Wait::Duration(span) = wait {
+            self.set_wait_timer(row, *span);
+        }
+        if wait.is_approval() {
+            return self.await_approval(row);
+        }
+        self.request_decision(row);
+        // A time and a child are reported once they are known.
+        if matches!(wait, Wait::Duration(_)) {
+            self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+        }
+    }
+
+    /// Starts the timeout of a task that is polled. A reproduction replays its result instead.
+    pub(super) fn start_polling(&mut self, row: u32) {
+        let poll = self.task(row).and_then(|task| task.poll);
+        let Some(poll) = poll.filter(|_| self.run.context.fields.reproduction.is_none()) else {
+            return;
+        };
+        self.run.waits.insert(row, ActiveWait::default());
+        if let Some(timeout) = poll.timeout {
+            self.set_wait_timer(row, timeout);
+        }
+    }
+
+    /// Waits for a wall time. Its request stays pending, so each new leader sets the timer again:
+    /// log time stands still while there is none.
+    pub(super) fn wait_until(&mut self, row: u32, time: WallTime) {
+        if time <= self.entry.wall {
+            let reason = format!("waited until {}", time.rfc3339_seconds());
+            return self.end_wait(row, NodeStatus::Succeeded, reason);
+        }
+        let is_new = self.run.waits.get(&row).is_some_and(|wait| wait.ends_at.is_none());
+        self.set_wait_timer(row, time.since(self.entry.wall));
+        if is_new {
+            self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+        }
+    }
+
+    fn set_wait_timer(&mut self, row: u32, span: Span) {
+        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        if let Some(timer) = wait.timer {
+            self.timers.remove(timer);
+        }
+        let event = TimerEvent::Wait { run: self.run.number, node: row };
+        wait.timer = Some(self.timers.set(self.entry.now + span, event));
+        wait.ends_at = Some(self.entry.wall.plus(span));
+    }
+
+    /// Handles the timer of a wait, which has fired and is gone.
+    pub fn on_wait_timer(&mut self, row: u32) {
+        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        wait.timer = None;
+        let time = wait.ends_at.unwrap_or_default();
+        let (status, reason) = match self.run.wait_at(row) {
+            // The leader's wall clock may be behind the log's.
+            Some(Wait::Time(_)) => return self.wait_until(row, time),
+            Some(Wait::Duration(span)) => {
+                (NodeStatus::Succeeded, format!("waited {}", span.to_exact_text()))
+            }
+            Some(Wait::Approval { timeout, .. }) => {
+                let timeout = timeout.unwrap_or_default().to_exact_text();
+                (NodeStatus::Failed, format!("timed out: not approved within {timeout}"))
+            }
+            Some(Wait::Run { .. }) => return,
+            // The poll may still succeed before its worker stops it.
+            None if self.run.nodes.get(row).status == NodeStatus::Leased => {
+                return self.cancel_trial(row);
+            }
+            None => return self.end_if_timed_out(row),
+        };
+        self.end_wait(row, status, reason);
+    }
+
+    /// The reason with which a polled task fails, once its timeout has passed.
+    fn poll_timeout_reason(&self, row: u32) -> Option<String> {
+        let timeout = self.run.poll_at(row)?.timeout?.to_exact_text();
+        let has_passed = self.run.waits.get(&row)?.timer.is_none();
+        has_passed.then(|| format!("timed out: the command did not succeed within {timeout}"))
+    }
+
+    /// Fails a polled task that is not running, if its timeout has passed.
+    pub(super) fn end_if_timed_out(&mut self, row: u32) {
+        if let Some(reason) = self.poll_timeout_reason(row) {
+            self.end_wait(row, NodeStatus::Failed, reason);
+        }
+    }
+
+    /// Whether a trial was a poll that says "not yet", or one that its timeout has stopped.
+    pub(super) fn is_unanswered_poll(&self, row: u32, status: TrialStatus) -> bool {
+        // A finalizer of a stopped run has one attempt.
+        let may_poll = self.run.stop.is_none() || self.is_stopped(row);
+        self.run.poll_at(row).is_some()
+            && match status {
+                TrialStatus::Failed(ExitReason::Code(code)) => {
+                    may_poll && !CANNOT_RUN.contains(&code)
+                }
+                TrialStatus::Failed(_) | TrialStatus::Cancelled => {
+                    self.poll_timeout_reason(row).is_some()
+                }
+                TrialStatus::Succeeded => false,
+            }
+    }
+
+    /// Schedules the next poll, unless the step was stopped or has timed out.
+    pub(super) fn poll_again(&mut self, row: u32) {
+        if self.is_stopped(row) {
+            return self.end_node(row, NodeStatus::Cancelled, self.stop_reason(), NONE);
+        }
+        if let Some(reason) = self.poll_timeout_reason(row) {
+            return self.finish_wait(row, NodeStatus::Failed, reason);
+        }
+        // Losses of workers during days of polling must not add up to a crash loop.
+        let node = self.run.nodes.get_mut(row);
+        node.crashes = 0;
+        node.flags.clear(NodeFlags::ISOLATED);
+        self.run.avoidances.remove(&row);
+        let every = self.run.poll_at(row).map_or(Span(0), |poll| poll.every);
+        self.back_off(row, every);
+    }
+
+    /// Links the node to the child that was submitted for it. The new ticket makes any other answer
+    /// to its request obsolete.
+    pub fn on_child_started(&mut self, row: u32, child: (RunNo, RunId)) {
+        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        wait.child = Some(child);
+        *self.ready_sequence += 1;
+        self.run.nodes.get_mut(row).at = *self.ready_sequence;
+        self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+    }
+
+    pub fn on_child_ended(&mut self, row: u32, status: RunStatus) {
+        let child = self.run.waits.get_mut(&row).and_then(|wait| wait.child.take());
+        let Some((_, child)) = child else { return };
+        let (status, verb) = match status {
+            RunStatus::Succeeded => (NodeStatus::Succeeded, "succeeded"),
+            RunStatus::Cancelled => (NodeStatus::Failed, "was cancelled"),
+            RunStatus::Failed | RunStatus::Running => (NodeStatus::Failed, "failed"),
+        };
+        self.end_wait(row, status, format!("run {child} {verb}"));
+    }
+
+    /// Corrects the times that are shown to users, after log time has stood still.
+    pub fn refresh_wait_times(&mut self) {
+        let (now, wall, timers) = (self.entry.now, self.entry.wall, &*self.timers);
+        let due = |timer| wall.plus(Span(timers.rows.get(timer).deadline.0.saturating_sub(now.0)));
+        for row in self.run.waits.keys().copied().collect::<Vec<_>>() {
+            let node = self.run.nodes.get(row);
+            let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
+            let is_wall_time = matches!(self.run.wait_at(row), Some(Wait::Time(_)));
+            if let Some(wait) = self.run.waits.get_mut(&row).filter(|_| !is_wall_time) {
+                (wait.ends_at, wait.next_poll) = (wait.timer.map(due), backoff.map(due));
+            }
+        }
+    }
+
+    /// Ends a node that is pending, queued or between two polls.
+    fn end_wait(&mut self, row: u32, status: NodeStatus, reason: String) {
+        self.stop_waiting(row);
+        self.leases.remove(Fence(self.run.nodes.get(row).fence));
+        self.finish_wait(row, status, reason);
+    }
+
+    pub(super) fn finish_wait(&mut self, row: u32, status: NodeStatus, reason: impl Into<Arc<str>>) {
+        let path = self.run.path(row).into();
+        self.run.decision_errors.insert(path, reason.into());
+        self.end_node(row, status, EndReason::WaitEnded, NONE);
+    }
+
+    /// Frees the timer of a node that ends, and has its child cancelled.
+    pub(super) fn release_wait(&mut self, row: u32) {
+        let Some(wait) = self.run.waits.remove(&row) else { return };
+        if let Some(timer) = wait.timer {
+            self.timers.remove(timer);
+        }
+        self.out.orphans.extend(wait.child.map(|(child, _)| child));
+    }
+}

@@ -1,0 +1,122 @@
+//! Starts the runs that steps of `type: run` ask for.
+//!
+//! The state machine accepts one submission for each request, so this thread may repeat itself, and
+//! so may the next leader's.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::lease::truncate_reason;
+use dagmar_daemon::panics::isolate;
+use dagmar_coordinator_core::command::{Command, NodeDecision};
+use dagmar_coordinator_core::effect::Reply;
+pub use dagmar_coordinator_core::query::ChildRequest;
+use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
+
+use crate::raft::handle::{DriverHandle, DriverStopped};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Submits runs of deployed pipelines.
+pub trait ChildStarter: Send + Sync {
+    /// Submits the current version, with `request.parent` in its `RunDeployment`.
+    fn start_child(&self, request: ChildRequest) -> Result<RunId, Error>;
+}
+
+/// The starter needs a running coordinator, so it is set later. Requests wait for it.
+pub type LateChildStarter = Arc<OnceLock<Arc<dyn ChildStarter>>>;
+
+/// A step, by its run and its row.
+type Step = (RunNo, u32);
+
+/// The queue of steps that need a child. Its thread starts with the first of them.
+pub struct ChildRuns {
+    launcher: ChildLauncher,
+    queue: Option<Sender<Step>>,
+}
+
+#[derive(Clone)]
+struct ChildLauncher {
+    driver: DriverHandle,
+    /// None in a local run, where nothing is deployed.
+    starter: Option<LateChildStarter>,
+}
+
+impl ChildRuns {
+    pub fn new(driver: DriverHandle, starter: Option<LateChildStarter>) -> Self {
+        ChildRuns { launcher: ChildLauncher { driver, starter }, queue: None }
+    }
+
+    pub fn enqueue(&mut self, request: &DecisionRequest) -> io::Result<()> {
+        let queue = match &mut self.queue {
+            Some(queue) => queue,
+            empty => {
+                let ((sender, steps), launcher) = (unbounded(), self.launcher.clone());
+                let work = move || launcher.serve(&steps).unwrap_or_default();
+                std::thread::Builder::new().name("child runs".to_owned()).spawn(work)?;
+                empty.insert(sender)
+            }
+        };
+        // The thread ends only with the driver.
+        let _ = queue.send((request.run, request.node));
+        Ok(())
+    }
+}
+
+impl ChildLauncher {
+    fn serve(&self, steps: &Receiver<Step>) -> Result<(), DriverStopped> {
+        let mut retries: VecDeque<(Instant, Step)> = VecDeque::new();
+        loop {
+            let next = match retries.front() {
+                Some((due, _)) => steps.recv_deadline(*due),
+                None => steps.recv().map_err(RecvTimeoutError::from),
+            };
+            let step = match next {
+                Ok(step) => Some(step),
+                Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, step)| step),
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            };
+            if let Some(step) = step
+                && !self.try_start(step)?
+            {
+                retries.push_back((Instant::now() + RETRY_DELAY, step));
+            }
+        }
+    }
+
+    /// Starts the child or fails the step. False if that has to be tried again.
+    fn try_start(&self, (run, node): Step) -> Result<bool, DriverStopped> {
+        // The step may have been stopped, paused or served by another leader meanwhile.
+        let request = self.driver.read(move |state| state.decision_request(run, node))?;
+        let Some(DecisionRequest { ticket, kind: DecisionKind::Child(child), .. }) = request else {
+            return Ok(true);
+        };
+        let pipeline = child.pipeline.clone();
+        let reason = match self.starter.as_ref().map(|starter| starter.get()) {
+            None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
+            Some(None) => return Ok(false),
+            Some(Some(starter)) => match isolate(|| starter.start_child(*child)) {
+                Ok(Ok(_)) => return Ok(true),
+                Ok(Err(error)) if is_transient(&error) => {
+                    tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");
+                    return Ok(false);
+                }
+                Ok(Err(error)) => error.message.to_string(),
+                Err(panicked) => panicked.to_string(),
+            },
+        };
+        let reason = format!("cannot start {pipeline}: {}", truncate_reason(&reason));
+        let decision = NodeDecision::Error(reason.into());
+        let reply = self.driver.propose(Command::Decided { run, node, ticket, decision })?;
+        Ok(reply != Reply::Dropped)
+    }
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.code, Code::Unreachable | Code::Busy | Code::Storage | Code::Interrupted)
+}
