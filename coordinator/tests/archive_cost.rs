@@ -69,7 +69,7 @@ fn coordinator(data_dir: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator
         log.state.mark_archived_after_backup((&run, 0), RunStatus::Succeeded, times);
     }
     let config = CoordinatorConfig {
-child_starter: None,
+        child_starter: None,
         initial_log: InitialLog::Open(Box::new(log)),
         peers: None,
         local_worker: None,

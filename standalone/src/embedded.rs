@@ -200,7 +200,7 @@ impl EmbeddedCluster {
         let worker = worker_hello(identity, held);
         // The owner archives the run, with the output of its steps.
         let config = CoordinatorConfig {
-child_starter: None,
+            child_starter: None,
             initial_log: InitialLog::Open(Box::new(log)),
             peers: None,
             local_worker: Some(worker),

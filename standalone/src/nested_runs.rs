@@ -94,7 +94,8 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     let graph = submission.decode_graph()?;
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         let is_enabled = |node| graph.condition(number, node).is_none_or(|it| it.when.is_some());
-        let starts_child = |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
+        let starts_child =
+            |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
         if let Some(node) = section.nodes().find(|node| starts_child(*node) && is_enabled(*node)) {
             let name = section.name(node);
             let message = format!("step `{name}` has `type: run`, which needs a coordinator");
@@ -105,4 +106,3 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     }
     Ok(())
 }
-

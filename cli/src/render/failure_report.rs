@@ -187,9 +187,9 @@ fn headline(FailedStep { name, node, .. }: &FailedStep, width: usize) -> String 
         return line(&escaped(reason), "");
     };
     let reason_text = match (last.reason, &*node.reason) {
-        (Some(reason), _) => display::exit_reason(reason),
+        (Some(reason), "") => display::exit_reason(reason),
         (None, "") => display::attempt_status(last.status).to_owned(),
-        (None, reason) => escaped(reason),
+        (_, reason) => escaped(reason),
     };
     let mut details = Vec::new();
     if last.number > 1 {

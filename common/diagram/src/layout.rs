@@ -1,6 +1,6 @@
 //! Graph layout: each section in layers from left to right, with nested sections in boxes.
 
-use dagmar_common::graph::{Wait, Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
+use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Wait};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
 use crate::sugiyama::{Edge, Vertex, arrange, assign_layers};

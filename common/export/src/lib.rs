@@ -6,8 +6,8 @@
 mod argo;
 mod step_functions;
 
-use dagmar_common::graph::{Wait, Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
-use dagmar_common::ids::{NodeNo, Digest, SectionNo};
+use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task, Wait};
+use dagmar_common::ids::{Digest, NodeNo, SectionNo};
 use dagmar_common::markers::has_markers;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::step_path::{format_frame_key, format_step_path};

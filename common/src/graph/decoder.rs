@@ -9,7 +9,7 @@ use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription};
-use crate::ids::{WaitNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
 

@@ -4,7 +4,7 @@ use super::{
     Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, StepDescription, Task,
     propagate_between_tasks,
 };
-use crate::ids::{WaitNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
 
 impl Graph {

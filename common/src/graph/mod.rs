@@ -66,8 +66,9 @@ pub use task::{
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
     TaskEnvironment, ValueConversion, ValueDefaults,
 };
+pub use wait::{InvalidTime, PollPolicy, Wait, decode_waits};
 
-use crate::ids::{WaitNo, CompositeNo, SectionNo, TaskNo};
+use crate::ids::{CompositeNo, SectionNo, TaskNo, WaitNo};
 
 /// A checked, immutable pipeline. Section 0 is the root; every other section has one parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -40,7 +40,8 @@ impl Task {
         } else if !reproduction.with_changes {
             // A poll observes the world, which has moved on.
             let is_poll = self.poll.is_some();
-            (is_poll || has_side_effects && !reproduction.run_non_idempotent).then_some(ReplayMode::Required)
+            (is_poll || has_side_effects && !reproduction.run_non_idempotent)
+                .then_some(ReplayMode::Required)
         } else if self.cache.is_some() && !has_side_effects {
             Some(ReplayMode::IfUnaffected)
         } else {

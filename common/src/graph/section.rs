@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::ids::{WaitNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::scope::Rank;
 
 /// The kind of a node.

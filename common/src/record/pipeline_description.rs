@@ -132,7 +132,8 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     }
     let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
     let codes = if codes.is_empty() { codes } else { vec![format!("on {}", codes.join(", "))] };
-    let delay = task.backoff.map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
+    let delay =
+        task.backoff.map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
     let attempts = display::format_count(task.max_attempts.into(), "attempt");
     let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(delay).collect();
     add("retry", retry.join(", "));

@@ -12,11 +12,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::truncate_reason;
-use dagmar_daemon::panics::isolate;
 use dagmar_coordinator_core::command::{Command, NodeDecision};
 use dagmar_coordinator_core::effect::Reply;
 pub use dagmar_coordinator_core::query::ChildRequest;
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
+use dagmar_daemon::panics::isolate;
 
 use crate::raft::handle::{DriverHandle, DriverStopped};
 

@@ -42,7 +42,7 @@ impl WorkerTransport for NoWorkers {
 
 fn open(data_dir: &Path) -> Coordinator {
     let config = CoordinatorConfig {
-child_starter: None,
+        child_starter: None,
         initial_log: InitialLog::Open(Box::new(
             OpenLog::open_or_create(&data_dir.join("log")).unwrap(),
         )),

@@ -332,7 +332,8 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     let ended = if reports_end { attempt_end(&record, number) } else { None };
     // The last poll of a cancelled step is not its result.
     let ended = ended.filter(|(_, end)| {
-        *status != NodeStatus::Cancelled || end.status != dagmar_common::record::AttemptStatus::Failed
+        *status != NodeStatus::Cancelled
+            || end.status != dagmar_common::record::AttemptStatus::Failed
     });
     let at = match &ended {
         Some((at, _)) if *at > WallTime(0) => *at,

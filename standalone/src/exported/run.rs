@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
 use dagmar_api::{CompletedRun, RunAccess, new_request_id};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{NodeKind, self, CompositeMode, Graph, is_inside};
+use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind, is_inside};
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialName;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
@@ -89,7 +89,8 @@ impl ExportedRun {
         let deadline = start_time.zip(graph.time_limit).map(|(start, limit)| start.plus(limit));
         // The other engine has done the waiting.
         for section in &mut graph.sections {
-            section.map_kinds(|kind| if let NodeKind::Wait(_) = kind { NodeKind::Stub } else { kind });
+            section
+                .map_kinds(|kind| if let NodeKind::Wait(_) = kind { NodeKind::Stub } else { kind });
         }
         if step.is_some() {
             strip_limits(&mut graph);

@@ -16,7 +16,7 @@ use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
     Section, SectionBuilder, StepDescription, Task, ValueDefaults, propagate_between_tasks,
 };
-use dagmar_common::ids::{WaitNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;
 use symbols::SymbolTable;
 

@@ -30,9 +30,9 @@ mod step;
 mod unknown_keys;
 mod wait;
 
-use dagmar_common::graph::{Wait, 
+use dagmar_common::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, SecretSource, StepArgument, Task,
-    ValueConversion,
+    ValueConversion, Wait,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;

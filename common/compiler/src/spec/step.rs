@@ -59,8 +59,8 @@ pub(crate) fn read<'t>(
         kind: match kind {
             Some("task") => read_task(name, &fields, defaults, report),
             Some("approval") => wait::read_approval(&fields, report),
- Some("wait") => wait::read_wait(name, &fields, defaults, report),
- Some("run") => wait::read_run(name, &fields, report),
+            Some("wait") => wait::read_wait(name, &fields, defaults, report),
+            Some("run") => wait::read_run(name, &fields, report),
             Some("stub") => StepKind::Stub,
             Some("success") => StepKind::Success,
             Some("fail") => StepKind::Fail,
@@ -108,8 +108,8 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
         Some("loop") => (key_tables::LOOP, "a loop"),
         Some("stub") => (key_tables::STUB, "a stub"),
         Some("approval") => (key_tables::APPROVAL, "an approval"),
- Some("wait") => (key_tables::WAIT, "a step of `type: wait`"),
- Some("run") => (key_tables::RUN, "a step of `type: run`"),
+        Some("wait") => (key_tables::WAIT, "a step of `type: wait`"),
+        Some("run") => (key_tables::RUN, "a step of `type: run`"),
         Some("success" | "fail") => (key_tables::TERMINAL, "a terminal"),
         _ => (key_tables::UNSUPPORTED_STEP, "a step"),
     }
@@ -195,7 +195,7 @@ pub(super) fn read_task<'t>(
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
     let mut policy = retry_and_limits::read(fields, report);
- wait::read_poll_policy(fields, &mut policy, report);
+    wait::read_poll_policy(fields, &mut policy, report);
     let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
     let settings = Defaults { is_resident, ..defaults.with_overrides(fields, report) };
     let returns = fields.get("returns").map(|field| returns::read(field, report));

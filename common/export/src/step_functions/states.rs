@@ -44,7 +44,8 @@ impl Writer<'_> {
             let previous = levels.clone();
             for node in section.nodes() {
                 for target in section.edges(node).targets {
-                    let min_level = levels[node.0 as usize] + usize::from(is_step(self.graph, number, node));
+                    let min_level =
+                        levels[node.0 as usize] + usize::from(is_step(self.graph, number, node));
                     levels[target.0 as usize] = levels[target.0 as usize].max(min_level);
                 }
             }
@@ -93,10 +94,10 @@ impl Writer<'_> {
             state.remove("End");
         }
         // A wait cannot fail, and must not have a catcher.
- if !matches!(kind, NodeKind::Wait(_)) {
-state["Catch"] =
-            json!([{ "ErrorEquals": ["States.ALL"], "ResultPath": null, "Next": ended }]);
-}
+        if !matches!(kind, NodeKind::Wait(_)) {
+            state["Catch"] =
+                json!([{ "ErrorEquals": ["States.ALL"], "ResultPath": null, "Next": ended }]);
+        }
         json!({ "StartAt": name, "States": { &name: state, &ended: { "Type": "Succeed" } } })
     }
 

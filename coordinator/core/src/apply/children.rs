@@ -31,7 +31,12 @@ impl State {
     }
 
     /// Ends the step that waits for the ended run in `slot`, if there is one.
-    pub(super) fn report_to_parent(&mut self, slot: u32, entry: EntryContext, out: &mut ApplyOutput) {
+    pub(super) fn report_to_parent(
+        &mut self,
+        slot: u32,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) {
         let child = self.runs.get(slot);
         let Some(parent) = link(&child.context.fields, child.generation) else { return };
         let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else { return };

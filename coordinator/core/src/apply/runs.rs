@@ -52,7 +52,7 @@ impl State {
                 Err(refusal) => Reply::Refused(refusal),
                 Ok(slot) => {
                     state.runs.get_mut(slot).paused_by = by.map(Arc::from);
- state.request_children(slot, out);
+                    state.request_children(slot, out);
                     state.touch(slot);
                     Reply::Done
                 }

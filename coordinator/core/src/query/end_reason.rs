@@ -31,7 +31,9 @@ impl RunRow {
         };
         if !summary.status.has_ended() {
             return match location {
-                FrameLocation::Open { first } => self.describe_wait(first + no.0).unwrap_or_default(),
+                FrameLocation::Open { first } => {
+                    self.describe_wait(first + no.0).unwrap_or_default()
+                }
                 _ => String::new(),
             };
         }

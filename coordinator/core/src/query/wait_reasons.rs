@@ -75,8 +75,8 @@ pub enum WaitReason {
     },
     /// The step waits for a time, a child run or its next poll.
     Waiting {
- description: Arc<str>,
- },
+        description: Arc<str>,
+    },
     /// The step waits for its mutex.
     Mutex {
         name: Arc<str>,

@@ -5,9 +5,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::{Wait, 
+use dagmar_common::graph::{
     Composite, CompositeMode, Condition, EdgeKind, Function, Graph, MapItems, NodeKind, Task,
-    TaskCommand,
+    TaskCommand, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
@@ -377,7 +377,8 @@ impl Comparison<'_> {
             _ => (earlier != wait).then_some("time to wait"),
         };
         // An approval was granted for all of the earlier values.
-        let is_used = |name: &str| wait.is_approval() || wait.referenced_names().any(|it| it == name);
+        let is_used =
+            |name: &str| wait.is_approval() || wait.referenced_names().any(|it| it == name);
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let parameters = self.external.parameters.iter();
         let parameters = parameters.filter(|name| Some(*name) != list && is_used(name));

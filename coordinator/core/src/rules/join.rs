@@ -169,9 +169,9 @@ impl RunTurn<'_> {
         }
         match self.run.kind(row) {
             NodeKind::Task(_) => {
- self.start_polling(row);
- self.make_ready(row);
- }
+                self.start_polling(row);
+                self.make_ready(row);
+            }
             NodeKind::Wait(wait) => self.start_wait(row, wait),
             NodeKind::Stub | NodeKind::Success => {
                 self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);

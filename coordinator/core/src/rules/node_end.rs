@@ -33,7 +33,7 @@ impl RunTurn<'_> {
                 | EndReason::SectionError
                 | EndReason::ItemsError
                 | EndReason::BindError
- | EndReason::WaitEnded
+                | EndReason::WaitEnded
         );
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
@@ -100,7 +100,8 @@ impl RunTurn<'_> {
         if ending == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);
             self.publish_outputs(row, output_view);
-        } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() && !is_unanswered {
+        } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() && !is_unanswered
+        {
             // The next attempt must see the same inputs as this one.
             if u32::from(number) >= self.max_attempts(row) && memory_increase.is_none() {
                 self.publish_files(row, outputs);

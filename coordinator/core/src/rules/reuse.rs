@@ -15,7 +15,9 @@ impl RunTurn<'_> {
     pub(super) fn reusable_record(&self, row: u32) -> Option<NodeRecord> {
         let may_reuse: fn(NodeStatus) -> bool = match self.run.kind(row) {
             NodeKind::Task(_) => NodeStatus::has_ended,
-            NodeKind::Wait(wait) if !self.run.graph.graph.wait(wait).is_approval() => NodeStatus::has_ended,
+            NodeKind::Wait(wait) if !self.run.graph.graph.wait(wait).is_approval() => {
+                NodeStatus::has_ended
+            }
             NodeKind::Wait(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };

@@ -226,7 +226,12 @@ impl RunTurn<'_> {
         self.finish_wait(row, status, reason);
     }
 
-    pub(super) fn finish_wait(&mut self, row: u32, status: NodeStatus, reason: impl Into<Arc<str>>) {
+    pub(super) fn finish_wait(
+        &mut self,
+        row: u32,
+        status: NodeStatus,
+        reason: impl Into<Arc<str>>,
+    ) {
         let path = self.run.path(row).into();
         self.run.decision_errors.insert(path, reason.into());
         self.end_node(row, status, EndReason::WaitEnded, NONE);

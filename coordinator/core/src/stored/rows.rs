@@ -23,7 +23,8 @@ use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
 use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
-    ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason, StoredContext,
+    ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason,
+    StoredContext,
 };
 use crate::state::staging::{StagedPayload, StagingPhase};
 use crate::state::timer::{TimerEvent, TimerRow, Timers};
@@ -553,7 +554,7 @@ impl Pack for TimerEvent {
             TimerEvent::Backoff { run, node } => (0_u8, run, node),
             TimerEvent::RunTimeLimit { run } => (1, run, 0),
             TimerEvent::FinalizerTimeLimit { run, node } => (2, run, node),
- TimerEvent::Wait { run, node } => (5, run, node),
+            TimerEvent::Wait { run, node } => (5, run, node),
         };
         (kind, (run, node)).pack(writer);
     }

@@ -1,10 +1,10 @@
 //! Builder for test graphs: steps by name, with `next`, `on_failure` and `needs`.
 
-use dagmar_common::graph::{Wait, 
+use dagmar_common::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
     NodeKind, Placement, PythonFunction, Resources, Return, SecretSource, SectionBuilder,
-    StepArgument, Task, TaskCommand, VerifyError,
+    StepArgument, Task, TaskCommand, VerifyError, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;

@@ -221,8 +221,9 @@ impl Harness {
             let pending =
                 pending.iter().filter_map(|(run, node)| self.state.decision_request(*run, *node));
             // Approvals are answered by a user.
-            let pending =
-                pending.filter(|request| !matches!(request.kind, DecisionKind::Approval { .. } | DecisionKind::Child(_)));
+            let pending = pending.filter(|request| {
+                !matches!(request.kind, DecisionKind::Approval { .. } | DecisionKind::Child(_))
+            });
             let decisions: Vec<Command> =
                 pending.map(|request| decide(&request, &self.sections)).collect();
             self.apply(if decisions.is_empty() { vec![Command::Continue] } else { decisions });

@@ -76,7 +76,8 @@ fn family() -> (Harness, RunNo, RunNo) {
 #[test]
 fn a_duration_ends_on_time_and_holds_no_worker() {
     let mut harness = Harness::new(1);
-    let run = harness.submit(&graph(&[wait("w", Wait::Duration(MINUTE)).next("a"), task("a")]), &[]);
+    let run =
+        harness.submit(&graph(&[wait("w", Wait::Duration(MINUTE)).next("a"), task("a")]), &[]);
     advance(&mut harness, 59);
     assert!(harness.running.is_empty());
     let description = "waiting until 2023-11-14T22:14:20Z".into();

@@ -10,8 +10,8 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::BootTime;
-use dagmar_coordinator_core::query::DecisionKind;
 use dagmar_coordinator_core::effect::{Effect, Reply};
+use dagmar_coordinator_core::query::DecisionKind;
 use dagmar_daemon::clock;
 use dagmar_member::{HaltReason, Member, MemberOutput, StreamEvent};
 use dagmar_replica::{OutgoingMessage, RaftRole};
@@ -215,8 +215,9 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, disk, snapshots, archiver, evaluator, child_runs, transport, .. } =
-            &mut self.parts;
+        let DriverParts {
+            member, disk, snapshots, archiver, evaluator, child_runs, transport, ..
+        } = &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "writing to the log");

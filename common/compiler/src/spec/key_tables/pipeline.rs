@@ -693,11 +693,14 @@ pub const APPROVAL: Keys = Keys {
     guide: Some("guides/approvals"),
     types: &["approval"],
     base: Some(&STEP),
-    own: &[key(
-        "message",
-        Text,
-        "The question that the approver sees. `${name}` is replaced by that parameter.",
-    ), key("timeout", Duration, "The step fails if nobody has decided within this time.")],
+    own: &[
+        key(
+            "message",
+            Text,
+            "The question that the approver sees. `${name}` is replaced by that parameter.",
+        ),
+        key("timeout", Duration, "The step fails if nobody has decided within this time."),
+    ],
     ..Keys::new(
         "approval",
         "Approval",

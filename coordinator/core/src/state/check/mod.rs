@@ -60,7 +60,8 @@ impl State {
             );
             for (node, wait) in &run.waits {
                 let event = Some(TimerEvent::Wait { run: run.number, node: *node });
-                let owns_timer = wait.timer.is_none_or(|it| self.timers.rows.get(it).event == event);
+                let owns_timer =
+                    wait.timer.is_none_or(|it| self.timers.rows.get(it).event == event);
                 holds!(owns_timer, "run {}: row {node} waits for another's timer", run.number);
                 holds!(!run.nodes.get(*node).status.has_ended(), "row {node} waits after its end");
             }
