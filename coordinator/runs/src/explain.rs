@@ -65,14 +65,14 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
-        NodeStatus::Succeeded if node.frame_count > 0 && !node.reason.is_empty() => {
+        NodeStatus::Succeeded if !node.reason.is_empty() && node.approval.is_none() => {
             format!("succeeded: {}", node.reason)
         }
         NodeStatus::Succeeded => "succeeded".to_owned(),
         NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
+            _ if !node.reason.is_empty() => format!("failed: {}", node.reason),
             Some(reason) => format!("failed: {}", display::exit_reason(reason)),
-            None if node.reason.is_empty() => "failed".to_owned(),
-            None => format!("failed: {}", node.reason),
+            None => "failed".to_owned(),
         },
         NodeStatus::Skipped if node.reason.is_empty() => "skipped: not reached".to_owned(),
         NodeStatus::Skipped => format!("skipped: {}", node.reason),
