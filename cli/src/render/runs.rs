@@ -236,7 +236,9 @@ impl StepRow {
     fn new(node: &NodeRecord, path: &str, mark: StatusMark, count: u64) -> Self {
         let last = node.deciding_attempt();
         let cause = match last.and_then(|last| last.reason) {
-            Some(reason) if node.status != NodeStatus::Succeeded && node.reason.is_empty() => display::exit_reason(reason),
+            Some(reason) if node.status != NodeStatus::Succeeded && node.reason.is_empty() => {
+                display::exit_reason(reason)
+            }
             _ => escaped(&node.reason),
         };
         let lost =

@@ -73,7 +73,7 @@ impl CheckerFixture {
 
     /// Passes the last entry to the replication checker; true if the entry is new to it.
     fn check_last_entry(&mut self) -> bool {
-        let ApplyOutput { replies, effects } = &self.applied;
+        let ApplyOutput { replies, effects, .. } = &self.applied;
         self.replication_checker.on_applied(&self.entry, replies, effects).is_some()
     }
 

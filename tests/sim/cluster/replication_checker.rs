@@ -115,7 +115,7 @@ impl ReplicationChecker {
             let hash = state_hash(&self.state.freeze());
             self.hashes.insert(index, hash);
         }
-        let ApplyOutput { replies, effects } = applied;
+        let ApplyOutput { replies, effects, .. } = applied;
         self.entries.insert(index, CommittedEntry { entry: entry.clone(), replies, effects });
         batch
     }
