@@ -21,7 +21,7 @@ pub struct CommandBatch {
     /// The term of the proposing leader. If the entry has another term, the whole batch is dropped.
     pub term: Term,
     pub at: LogTime,
-    /// Wall time, for display and for the deadlines of pipelines.
+    /// Wall time, for display, for the deadlines of pipelines and for steps that wait for a time.
     pub wall: WallTime,
     pub commands: Vec<Command>,
 }
@@ -151,6 +151,8 @@ pub enum NodeDecision {
     Section(Payload),
     /// The items of a map, as a JSON list.
     Items(Payload),
+    /// The time for which a step with `at` waits.
+    WaitUntil(WallTime),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

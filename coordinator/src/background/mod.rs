@@ -2,6 +2,7 @@
 
 pub mod archive_mirror;
 pub(crate) mod archiver;
+pub mod child_runs;
 pub mod condition_evaluator;
 pub mod object_poller;
 pub(crate) mod retention;

@@ -36,6 +36,7 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
+use crate::background::child_runs::LateChildStarter;
 use crate::background::object_poller::ObjectPoller;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::{AlertMode, RunSinks};
@@ -156,7 +157,9 @@ fn run_daemon(
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
         .with_stores(blobs.locator(), output.clone())
         .with_alerts(AlertMode::Cluster { ui_url: Some(ui_url(arguments, address).into()) });
+    let child_starter = LateChildStarter::default();
     let config = CoordinatorConfig {
+        child_starter: Some(child_starter.clone()),
         initial_log,
         peers: members.as_ref().map(ClusterMember::parts),
         election_timeout: Some(arguments.elect_after),

@@ -28,10 +28,11 @@ pub(crate) mod secrets;
 mod settings;
 mod step;
 mod unknown_keys;
+mod wait;
 
 use dagmar_common::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, PipelineSettings, SecretSource, StepArgument,
-    Task, ValueConversion,
+    Task, ValueConversion, Wait,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::time::Span;
@@ -98,9 +99,7 @@ pub(crate) struct ConditionSpec {
 pub(crate) enum StepKind<'t> {
     Task(Box<Task>),
     Composite(Box<CompositeSpec<'t>>),
-    Approval {
-        message: &'t str,
-    },
+    Wait(Box<Wait>),
     Stub,
     Success,
     Fail,

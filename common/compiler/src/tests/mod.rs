@@ -14,6 +14,7 @@ mod random;
 mod references;
 mod rendering;
 mod settings;
+mod waits;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 
@@ -54,7 +55,7 @@ fn format_section(section: &Section) -> String {
         let kind = match section.kind(node) {
             NodeKind::Task(_) => "",
             NodeKind::Composite(_) => "[]",
-            NodeKind::Approval(_) => "?",
+            NodeKind::Wait(_) => "?",
             NodeKind::Stub => "~",
             NodeKind::Success => "+",
             NodeKind::Fail => "-",

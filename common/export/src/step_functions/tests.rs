@@ -149,3 +149,12 @@ fn logical_time_and_run_limits_are_refused() {
         assert_eq!(Vec::from_iter(refused.iter().map(|it| it.element.name())), [name]);
     }
 }
+
+#[test]
+fn a_duration_becomes_a_wait_state() {
+    let text = machine("steps: {a: {type: wait, for: 1500ms}, b: {command: x, needs: [a]}}");
+    let machine: Json = serde_json::from_str(&text.expect("a supported pipeline")).expect("JSON");
+    let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of a"];
+    let expected = serde_json::json!({ "Type": "Wait", "Seconds": 2, "Next": "a has ended" });
+    assert_eq!(round["Branches"][0]["States"]["a"], expected);
+}

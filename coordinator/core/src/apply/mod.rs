@@ -2,6 +2,7 @@
 
 mod admission;
 mod alerts;
+mod children;
 mod decisions;
 mod outcomes;
 mod pipelines;
@@ -83,7 +84,7 @@ impl State {
             Command::Cancel { request, run, reason } => {
                 self.on_cancel(entry, request, &run, &reason)
             }
-            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by),
+            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by, out),
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
             Command::Hello(hello) => self.on_hello(entry, hello, out),
             Command::WorkerReady { worker, incarnation, session, reacquire } => {
@@ -168,6 +169,11 @@ impl State {
                 TimerEvent::Backoff { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };
                     self.turn(slot, entry, out).on_backoff_expired(node);
+                }
+                TimerEvent::Wait { run, node } => {
+                    let Some(slot) = self.runs.slot(run) else { continue };
+                    self.turn(slot, entry, out).on_wait_timer(node);
+                    self.enqueue_run(slot);
                 }
                 TimerEvent::FinalizerTimeLimit { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };

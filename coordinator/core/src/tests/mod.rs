@@ -31,3 +31,4 @@ mod retry_step;
 mod scale;
 mod upgrade;
 mod values;
+mod waits;
