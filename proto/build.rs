@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 14] = [
     "dagmar/v1/pipeline.proto",
     "dagmar/v1/schedule.proto",
     "dagmar/v1/worker.proto",
+    "dagmar/v1/pool.proto",
     "dagmar/v1/worker_admin.proto",
     "dagmar/v1/blob.proto",
     "dagmar/v1/access.proto",

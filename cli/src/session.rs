@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
+use dagmar_api::{NoticeLevel, Notices, PoolService, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
@@ -37,6 +37,7 @@ pub struct Session {
     pub service: Arc<dyn RunService>,
     pub schedules: Arc<dyn ScheduleService>,
     pub workers: Arc<dyn WorkerRegistry>,
+    pub pools: Arc<dyn PoolService>,
     pub ui: Arc<dyn UiBackend>,
     pub project: Project,
     pub directory: StandaloneBackend,
@@ -119,6 +120,7 @@ impl Session {
             service: directory.service(),
             schedules: Arc::new(directory.clone()),
             workers: Arc::new(directory.clone()),
+            pools: Arc::new(directory.clone()),
             ui: Arc::new(directory.clone()),
             project,
             directory,
@@ -172,12 +174,13 @@ impl Session {
     fn with_services(
         &self,
         service: Arc<dyn RunService>,
-        others: Arc<impl ScheduleService + WorkerRegistry + UiBackend + 'static>,
+        others: Arc<impl ScheduleService + WorkerRegistry + PoolService + UiBackend + 'static>,
     ) -> Self {
         Session {
             service,
             schedules: others.clone(),
             workers: others.clone(),
+            pools: others.clone(),
             ui: others,
             ..self.clone()
         }

@@ -23,6 +23,7 @@ pub mod output;
 pub mod parameter;
 pub mod partition;
 pub mod plugin;
+pub mod pool;
 pub mod python_objects;
 pub mod record;
 pub mod redraw;

@@ -75,8 +75,8 @@ pub const IMAGE_BYTES_MAX: usize = 512;
 pub const STEP_NAME_BYTES_MAX: usize = 255;
 /// Longer names of parameters are rejected, whatever their source.
 pub const PARAMETER_NAME_BYTES_MAX: usize = 255;
-/// Longer names of mutexes are rejected by the compiler.
-pub const MUTEX_NAME_BYTES_MAX: usize = 128;
+/// Longer names of pools and mutexes are rejected by the compiler.
+pub const POOL_NAME_BYTES_MAX: usize = 128;
 /// Longer run ids are rejected at submission.
 pub const RUN_ID_BYTES_MAX: usize = 128;
 

@@ -29,6 +29,8 @@ pub enum OutputKind {
     Trace,
     /// The hash of the blob with the step's [`crate::host_environment`]. It has no name.
     Environment,
+    /// A [`crate::record::SuccessMark`]. It has no name.
+    SuccessMark,
 }
 
 /// What identifies an output within its step.
@@ -39,7 +41,7 @@ pub struct OutputId<'a> {
 }
 
 impl OutputKind {
-    pub const ALL: [OutputKind; 10] = [
+    pub const ALL: [OutputKind; 11] = [
         OutputKind::Parameter,
         OutputKind::File,
         OutputKind::Metric,
@@ -50,6 +52,7 @@ impl OutputKind {
         OutputKind::CacheStatus,
         OutputKind::Trace,
         OutputKind::Environment,
+        OutputKind::SuccessMark,
     ];
 
     /// These are stored. Each has a space, which valid names of parameters do not, and none is the
@@ -67,6 +70,7 @@ impl OutputKind {
             OutputKind::CacheStatus => "cache status",
             OutputKind::Trace => "step trace",
             OutputKind::Environment => "ran in",
+            OutputKind::SuccessMark => "success mark",
         }
     }
 

@@ -292,17 +292,23 @@ impl RunBackend for StandaloneBackend {
         recorded_code::ensure_snapshot(self, &mut launch.submission)?;
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
-        nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;
+        let pool_warnings = {
+            let graph = launch.submission.decode_graph()?;
+            nested_runs::check_pools(&self.project, &graph)?;
+            crate::pools::warnings(&self.project, &graph)
+        };
         data_parameters::check(&launch.submission, self, &|blobs| {
             let store = self.catalog()?;
             Ok(blobs.iter().copied().filter(|blob| !store.renew(*blob)).collect())
         })?;
-        match mode {
+        let mut started = match mode {
             StartMode::Attached { detail, terminal } => {
                 foreground::launch(self, launch, detail, terminal.as_deref())
             }
             StartMode::Detached => detached::spawn(&self.project, launch.into()),
-        }
+        }?;
+        started.warnings.extend(pool_warnings);
+        Ok(started)
     }
 
     fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error> {

@@ -30,7 +30,8 @@ use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
 use dagmar_worker::task::python::shared_library_dir;
-use dagmar_worker::{mutexes, resources};
+use dagmar_common::pool::{PoolId, PoolOccupancy};
+use dagmar_worker::{pool_locks, resources};
 use dagmar_worker_core::WorkerIdentity;
 
 use super::corruption;
@@ -361,7 +362,8 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         local_session: None,
         lost_after: None,
         unhealthy_reason: None,
-    }
+enforces_pools: true,
+}
 }
 
 impl WorkerTransport for InProcessWorker {
@@ -468,8 +470,8 @@ impl LogReader for WorkerLogs {
         Ok(live.map(|live| LiveOutput { records: live.texts, next: live.next }))
     }
 
-    fn mutex_holder(&self, mutex: &str) -> Option<String> {
-        mutexes::holder(&self.mutexes, mutex)
+    fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {
+        Some(pool_locks::occupancy(&self.mutexes, pool))
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {

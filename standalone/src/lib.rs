@@ -21,6 +21,7 @@ mod interrupted;
 mod live_directory;
 mod logs;
 pub mod nested_runs;
+mod pools;
 mod private_files;
 mod project;
 mod python_path;

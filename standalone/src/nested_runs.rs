@@ -3,7 +3,8 @@
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph;
 use dagmar_worker::task::variables::ON_CLUSTER;
-use dagmar_worker::{mutexes, parent_processes};
+use dagmar_common::pool::PoolId;
+use dagmar_worker::{pool_locks, parent_processes};
 
 use crate::Project;
 
@@ -60,23 +61,20 @@ fn enclosing_step() -> Option<EnclosingStep> {
         .or_else(|| parent_processes::pids().find_map(of_ancestor))
 }
 
-/// Refuses a run that would deadlock on a mutex held by the enclosing step.
-pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
+/// Refuses a run that would deadlock because the enclosing step holds the only slot of a pool.
+pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error> {
+    let mut required: Vec<PoolId> = graph.tasks.iter().filter_map(PoolId::of).collect();
+    required.dedup();
     let Some(enclosing) = enclosing_step() else { return Ok(()) };
-    let graph =
-        graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
-    let is_held_by_enclosing = |name: &&str| {
-        let current = mutexes::holder(&project.mutexes(), name);
-        current.is_some_and(|current| Some(&*current) == holder)
+    let is_held_by_enclosing = |pool: &PoolId| {
+        let occupancy = pool_locks::occupancy(&project.mutexes(), pool);
+        occupancy.size == Some(1) && occupancy.holders.iter().any(|it| Some(&**it) == holder)
     };
-    let mut required = graph.tasks.iter().filter_map(|task| task.mutex.as_deref());
-    let Some(name) = required.find(is_held_by_enclosing) else { return Ok(()) };
-    let message = format!("this run would deadlock on the mutex {}", sanitize(name));
+    let Some(pool) = required.into_iter().find(is_held_by_enclosing) else { return Ok(()) };
+    let (key, step) = (pool.key(), enclosing.display_name());
+    let message = format!("this run would deadlock on the {key} {}", sanitize(&pool.name));
     Err(Error::new(Code::Usage, message)
-        .with_detail(format!(
-            "{} holds the mutex and is waiting for this run",
-            enclosing.display_name()
-        ))
-        .with_help("change or remove `mutex` in one of the two steps"))
+        .with_detail(format!("{step} holds the {key} and is waiting for this run"))
+        .with_help(format!("change or remove `{key}` in one of the two steps")))
 }

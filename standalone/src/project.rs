@@ -17,7 +17,7 @@ use crate::{live_directory, private_files, state_directory};
 /// Name of the catalog in the state directory.
 pub(crate) const CATALOG: &str = "catalog";
 
-/// Name of the directory of mutexes in the state directory.
+/// Name of the directory of pools and mutexes in the state directory.
 pub(crate) const MUTEXES: &str = "mutexes";
 
 /// Name of the directory of path locks in the state directory.
@@ -71,7 +71,7 @@ impl Project {
         self.state_dir().join(CATALOG)
     }
 
-    /// The locks of the mutexes that all runs of this directory share.
+    /// The locks of the pools and mutexes that all runs of this directory share.
     pub fn mutexes(&self) -> PathBuf {
         self.state_dir().join(MUTEXES)
     }

@@ -9,7 +9,7 @@ mod eviction;
 pub mod executor;
 pub mod host_environment;
 pub mod logs;
-pub mod mutexes;
+pub mod pool_locks;
 pub mod parent_processes;
 pub mod path_locks;
 pub mod reexec;

@@ -28,7 +28,7 @@ use path_set::PathSet;
 pub use registry::PathLock;
 use registry::Registry;
 
-use crate::mutexes;
+use crate::pool_locks;
 use crate::stages::task_directory;
 
 /// Waiting steps poll, because overlapping patterns have no single lock to block on.
@@ -233,7 +233,7 @@ impl Request {
         let to_error = |error| Error::storage("lock paths in", &directories.claims, &error);
         let registry = Registry::lock(&directories.claims).map_err(to_error)?;
         let claims = registry.claims().map_err(to_error)?;
-        let mutex_holder = &|name: &str| mutexes::holder(&directories.mutexes, name);
+        let mutex_holder = &|name: &str| pool_locks::mutex_holder(&directories.mutexes, name);
         let blocker = match (ClaimTable { claims: &claims, mutex_holder }).decide(&self.claim) {
             Decision::Wait(blocker) => Some(blocker),
             Decision::WaitForMutex => None,

@@ -32,6 +32,7 @@ mod retry;
 mod rm;
 mod run;
 mod schedule;
+mod pool;
 mod send;
 mod shell;
 mod show;
@@ -147,6 +148,8 @@ pub enum Command {
 
     /// Run pipelines on a schedule
     Schedule(schedule::ScheduleArguments),
+    /// Limit how many steps run at once, across all runs
+    Pool(pool::PoolArguments),
 
     /// Start a development cluster on this machine
     Dev(dev::DevArguments),
@@ -243,6 +246,7 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
         Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
         Command::Import(arguments) => import::execute(session, arguments, on),
+        Command::Pool(arguments) => pool::execute(session, &arguments.action),
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
@@ -290,6 +294,7 @@ impl Command {
             | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_) => {
                 CommandScope::Either
             }
+            Pool(_) => CommandScope::Either,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Schedule(_) => CommandScope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use dagmar_api::RunLog;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
-use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::retry::{MarkSucceeded, RetrySelection};
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_submission::RetryOptions;
@@ -35,6 +35,13 @@ pub struct RetryArguments {
     /// Rerun the map item with this index. If there are several maps, select one with --step
     #[arg(long, value_name = "INDEX")]
     pub item: Vec<u32>,
+    /// Treat this failed step as succeeded without running it, and run its dependents. -p then sets
+    /// its outputs instead of the run's parameters. Can be repeated
+    #[arg(long, value_name = "STEP", requires = "message", conflicts_with = "params")]
+    pub mark_succeeded: Vec<String>,
+    /// Reason for --mark-succeeded, recorded with your name
+    #[arg(short, long, value_name = "REASON", requires = "mark_succeeded")]
+    pub message: Option<String>,
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]
     pub all_failed: bool,
@@ -43,7 +50,7 @@ pub struct RetryArguments {
     #[arg(long)]
     pub keep_successful: bool,
     /// Use the recorded pipeline and code instead of the working tree
-    #[arg(long, conflicts_with_all = ["file", "param", "params", "config"])]
+    #[arg(long, conflicts_with_all = ["file", "params", "config"])]
     pub original: bool,
     /// Show which steps would run and why, without running them
     #[arg(long)]
@@ -71,14 +78,16 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let earlier = arguments.logs.then_some(entries).map(last_attempts).transpose()?;
 
     let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
-    let options = RetryOptions {
+    let mut options = RetryOptions {
         selection: selection(arguments, &run, &graph)?,
         keep_successful: arguments.keep_successful,
         use_original: arguments.original,
         file: arguments.file.as_deref().map(locate).transpose()?,
         overrides: source::overrides(&arguments.parameters),
     };
-    let request = session.submission_builder().retry_request(&record, encoded, &options)?;
+    let mark = mark(arguments, &mut options.overrides.parameters)?;
+    let mut request = session.submission_builder().retry_request(&record, encoded, &options)?;
+    request.mark = mark;
     if arguments.dry_run {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
     }
@@ -94,6 +103,31 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     session.notices().info(format!("{run}  retry {}: {reused}", plan.generation));
     follow::report_start(session, &started);
     follow::to_end(session, started, follow_options)
+}
+
+/// With `--mark-succeeded`, takes the `-p` arguments as outputs.
+fn mark(
+    arguments: &RetryArguments,
+    parameters: &mut Vec<String>,
+) -> Result<Option<MarkSucceeded>, Error> {
+    let Some(reason) = arguments.message.clone() else {
+        if arguments.original && !arguments.parameters.param.is_empty() {
+            return Err(Error::new(Code::Usage, "--original cannot be used with --param")
+                .with_help("remove --original to change parameters"));
+        }
+        return Ok(None);
+    };
+    let steps = arguments.mark_succeeded.iter().map(|step| parse_step_path(step));
+    let mut mark = MarkSucceeded { steps: steps.collect::<Result<_, _>>()?, reason, ..Default::default() };
+    parameters.clear();
+    for argument in &arguments.parameters.param {
+        let usage = |problem| Error::new(Code::Usage, format!("-p {}: {problem}", sanitize(argument)));
+        let (name, text) = argument.split_once('=').ok_or_else(|| usage("expected name=value"))?;
+        if mark.outputs.insert(name.to_owned(), text.to_owned()).is_some() {
+            return Err(usage("the output is given twice"));
+        }
+    }
+    Ok(Some(mark))
 }
 
 fn last_attempts(

@@ -18,6 +18,7 @@ pub mod metric_rows;
 pub mod metrics;
 pub mod pipeline_help;
 pub mod plan;
+pub mod pools;
 pub mod progress;
 pub mod queue;
 pub mod reproduction;

@@ -3,13 +3,14 @@
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::Submission;
-use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::retry::{MarkSucceeded, RetrySelection};
 
 #[derive(Clone, Debug)]
 pub struct RetryRequest {
     pub request: RequestId,
     pub run: RunId,
     pub selection: RetrySelection,
+    pub mark: Option<MarkSucceeded>,
     pub source: RetrySource,
     /// Successful steps keep their results even if their inputs have changed. That much is implied
     /// if `selection` names steps. Outdated steps with `idempotent: false` keep theirs too, instead
@@ -34,7 +35,7 @@ impl RetryRequest {
     /// A retry with the recorded pipeline and code.
     pub fn recorded(run: RunId, request: RequestId, selection: RetrySelection) -> Self {
         let source = RetrySource::Recorded;
-        RetryRequest { request, run, selection, source, keep_successful: false, submitter: None }
+        RetryRequest { request, run, selection, mark: None, source, keep_successful: false, submitter: None }
     }
 }
 

@@ -4,6 +4,7 @@ mod access;
 mod blobs;
 mod cluster;
 mod follow;
+mod pools;
 mod run_log;
 mod schedules;
 mod spool;
@@ -365,7 +366,7 @@ impl Client {
         request: RetryRequest,
         dry_run: bool,
     ) -> Result<v1::RetryRunResponse, Error> {
-        let RetryRequest { request, run, selection, source, keep_successful, .. } = request;
+        let RetryRequest { request, run, selection, mark, source, keep_successful, .. } = request;
         let request = v1::RetryRunRequest {
             request_id: request_id_bytes(request),
             run_id: run.to_string(),
@@ -383,6 +384,11 @@ impl Client {
             },
             keep_successful,
             dry_run,
+            mark_succeeded: mark.map(|mark| v1::MarkSucceeded {
+                steps: mark.steps.iter().map(|step| format_step_path(step)).collect(),
+                outputs: mark.outputs.into_iter().collect(),
+                reason: mark.reason,
+            }),
         };
         // Planning reads the whole run log.
         self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)

@@ -246,6 +246,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         exclusive: task.guarantees.exclusive,
         at_most_once: task.guarantees.at_most_once,
         mutex: task.mutex.clone().unwrap_or_default(),
+        pool: task.pool.clone().unwrap_or_default(),
         env: task.environment.env.iter().cloned().map(variable_to_wire).collect(),
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
         container: task.environment.container.clone().unwrap_or_default(),
@@ -398,6 +399,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             at_most_once: message.at_most_once,
         },
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
+        pool: Some(message.pool).filter(|name| !name.is_empty()),
         environment: TaskEnvironment {
             env: message.env.into_iter().map(|entry| (entry.name, entry.value)).collect(),
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),

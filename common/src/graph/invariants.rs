@@ -12,7 +12,7 @@ use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
     ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, IMAGE_BYTES_MAX,
-    LOOP_ITERATIONS_MAX, MUTEX_NAME_BYTES_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX,
+    LOOP_ITERATIONS_MAX, POOL_NAME_BYTES_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX,
     SECTION_EDGES_MAX, SECTION_NODES_MAX, STEP_NAME_BYTES_MAX,
 };
 use crate::parameter;
@@ -214,8 +214,11 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if task.time_limit == Some(Span(0)) {
         return Err("the timeout is zero");
     }
-    if task.mutex.as_ref().is_some_and(|name| !is_mutex_name(name) || !task.guarantees.exclusive) {
+    if task.mutex.as_ref().is_some_and(|name| !is_pool_name(name) || !task.guarantees.exclusive) {
         return Err("the mutex name is invalid, or the task is not exclusive");
+    }
+    if task.pool.as_ref().is_some_and(|name| !is_pool_name(name) || task.mutex.is_some()) {
+        return Err("the pool name is invalid, or the task also has a mutex");
     }
     if task.guarantees.exclusive && task.resident_function().is_some() {
         return Err("an exclusive task cannot reuse its process");
@@ -342,15 +345,15 @@ pub fn is_image(name: &str) -> bool {
         && name.chars().all(is_allowed)
 }
 
-/// The rule of [`is_mutex_name`], for messages.
-pub const MUTEX_NAME_RULE: &str =
+/// The rule of [`is_pool_name`], for messages.
+pub const POOL_NAME_RULE: &str =
     "use at most 128 letters, digits, `-`, `_` and `.`, starting with a letter or digit";
 
-/// True if `name` can be the name of a mutex, which may become the name of a file.
-pub fn is_mutex_name(name: &str) -> bool {
+/// True if `name` can be the name of a pool or a mutex, which may become the name of a file.
+pub fn is_pool_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || "-_.".contains(c);
     name.starts_with(char::is_alphanumeric)
-        && name.len() <= MUTEX_NAME_BYTES_MAX
+        && name.len() <= POOL_NAME_BYTES_MAX
         && name.chars().all(is_allowed)
 }
 

@@ -32,6 +32,16 @@ impl Task {
         Task { replay, cache, trace: true, ..self.clone() }
     }
 
+    /// The task of one step: a step that was marked as succeeded has nothing to repeat.
+    pub fn at_step(&self, path: &str, reproduction: &Reproduction) -> Task {
+        let mut task = self.in_reproduction(reproduction);
+        if reproduction.marked_steps.iter().any(|marked| marked == path) {
+            let results = reproduction.recorded_results.unwrap_or_default();
+            task.replay = Some(Replay { results, mode: ReplayMode::Required });
+        }
+        task
+    }
+
     /// None if the task always runs in this reproduction.
     pub fn replay_mode(&self, reproduction: &Reproduction) -> Option<ReplayMode> {
         let has_side_effects = self.guarantees.at_most_once;

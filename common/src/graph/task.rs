@@ -23,6 +23,8 @@ pub struct Task {
     pub guarantees: ExecutionGuarantees,
     /// The name of a lock that only one trial of all runs can hold. It implies `exclusive`.
     pub mutex: Option<String>,
+    /// The pool in which each trial holds a slot. Never set together with `mutex`.
+    pub pool: Option<String>,
     pub environment: TaskEnvironment,
     /// The declared return values, in the order in which a function returns them.
     pub returns: Vec<Return>,
@@ -55,6 +57,7 @@ impl Default for Task {
             placement: Placement::default(),
             guarantees: ExecutionGuarantees::default(),
             mutex: None,
+            pool: None,
             environment: TaskEnvironment::default(),
             catalog: Catalog::default(),
             returns: Vec::new(),

@@ -15,6 +15,7 @@ pub mod run_filter;
 mod run_log;
 mod state;
 mod submission;
+mod success_mark;
 pub mod timeline;
 pub mod watch;
 
@@ -25,6 +26,7 @@ use bincode::{Decode, Encode};
 pub use run_log::{FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;
+pub use success_mark::SuccessMark;
 
 use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex, RunId};

@@ -1,6 +1,6 @@
 //! Which steps a retry runs again, and which results it keeps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::NodeRecord;
 use crate::graph::is_inside;
@@ -23,6 +23,16 @@ pub enum RetrySelection {
     AllFailed,
     /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
     Named(BTreeSet<String>),
+}
+
+/// Failed steps that a user declares to have succeeded. Their dependents run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MarkSucceeded {
+    /// Dot paths.
+    pub steps: BTreeSet<String>,
+    /// The outputs of the steps, as text.
+    pub outputs: BTreeMap<String, String>,
+    pub reason: String,
 }
 
 impl RetrySelection {

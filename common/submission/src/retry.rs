@@ -54,6 +54,7 @@ impl SubmissionBuilder<'_> {
             request,
             run: record.run_id.clone(),
             selection: options.selection.clone(),
+            mark: None,
             source: self.retry_source(record, recorded, options)?,
             keep_successful: options.keep_successful,
             submitter: None,

@@ -136,6 +136,11 @@ pub enum Command {
         name: Arc<str>,
         change: Box<PipelineChange>,
     },
+    /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
+    SetPool {
+        name: String,
+        size: Option<u32>,
+    },
     /// The command that [`TEST_LEVEL`] adds. It does nothing.
     TestOnly,
 }
@@ -232,6 +237,8 @@ pub struct WorkerHello {
     pub lost_after: Option<Span>,
     /// Why the worker takes no leases at the moment; None if it is healthy.
     pub unhealthy_reason: Option<String>,
+    /// Set for the worker of a local run, which limits pools with locks that other runs share.
+    pub enforces_pools: bool,
 }
 
 impl Command {
@@ -266,6 +273,7 @@ impl Command {
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::RevokeMember { member, .. } => member.len(),
+Command::SetPool { name, .. } => name.len(),
                 Command::PutSchedule { name, definition } => {
                     name.len() + definition.as_ref().map_or(0, Vec::len)
                 }

@@ -6,7 +6,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{
-    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display, unfold,
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, SuccessMark, display, unfold,
 };
 
 /// Failed steps explained for a whole run.
@@ -41,7 +41,7 @@ pub fn why(
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || has_failed && is_inside(&node.path, path),
-                None => has_failed,
+                None => has_failed || is_marked(&node),
             };
             if is_selected && reasons.len() >= REASONS_MAX {
                 omitted += 1;
@@ -60,10 +60,15 @@ pub fn why(
     Ok(reasons)
 }
 
+fn is_marked(node: &NodeRecord) -> bool {
+    !node.reason.is_empty() && SuccessMark::find(&node.outputs).is_some()
+}
+
 fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     // An attempt that was lost with its worker has the number of the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
+        NodeStatus::Succeeded if is_marked(node) => node.reason.to_string(),
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
         NodeStatus::Succeeded if node.frame_count > 0 && !node.reason.is_empty() => {
             format!("succeeded: {}", node.reason)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_api::RunLogEntries;
+use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{Fence, WorkerId};
@@ -42,9 +43,8 @@ pub trait LogReader: Send + Sync + 'static {
         })
     }
 
-    /// The step of another run that holds a mutex, as `RUN/STEP`. Only for runs that share mutexes
-    /// outside of a coordinator.
-    fn mutex_holder(&self, _mutex: &str) -> Option<String> {
+    /// The holders of a pool or a mutex. Only for runs that share them outside of a coordinator.
+    fn pool_occupancy(&self, _pool: &PoolId) -> Option<PoolOccupancy> {
         None
     }
 

@@ -74,6 +74,9 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.BlobService/PutCacheEntries", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheSalt", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheEntry", Roles(WORKERS)),
+    ("/dagmar.v1.PoolService/SetPool", Roles(OPERATORS)),
+    ("/dagmar.v1.PoolService/ListPools", Roles(VIEWERS)),
+    ("/dagmar.v1.PoolService/RemovePool", Roles(OPERATORS)),
     ("/dagmar.v1.WorkerAdminService/ListWorkers", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/GetQueue", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/DrainWorker", Roles(OPERATORS)),
@@ -117,13 +120,14 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 11] = [
+const LEADER_ONLY: [&str; 12] = [
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.ScheduleService/",
     // Output goes to every coordinator.
     "/dagmar.v1.WorkerService/Lease",
     "/dagmar.v1.WorkerAdminService/",
+    "/dagmar.v1.PoolService/",
     "/dagmar.v1.AccessService/",
     "/dagmar.v1.ClusterService/GetStatus",
     "/dagmar.v1.ClusterService/TransferLeadership",

@@ -45,6 +45,7 @@ use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
+use crate::grpc::pools::PoolGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
@@ -190,6 +191,7 @@ fn run_daemon(
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
         .add_service(WorkerGrpc::server(leases, output))
+        .add_service(PoolGrpc::server(live.clone()))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)

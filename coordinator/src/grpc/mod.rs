@@ -19,3 +19,4 @@ pub(crate) mod submit_yaml;
 pub(crate) mod watchdog;
 pub(crate) mod worker;
 pub(crate) mod worker_admin;
+pub(crate) mod pools;

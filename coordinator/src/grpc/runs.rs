@@ -8,6 +8,7 @@ use dagmar_api::{
     ApprovalRequest, ReproduceRequest, ReproducedCode, ResultReuse, RetryRequest, RetrySource,
     RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
+use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
@@ -97,6 +98,14 @@ impl RunGrpc {
         };
         Ok((self.blocking(open_stream).await?, alive))
     }
+}
+
+fn parse_mark(mark: v1::MarkSucceeded) -> Result<MarkSucceeded, Error> {
+    if mark.steps.is_empty() {
+        return Err(Error::new(Code::Usage, "`mark_succeeded` names no step"));
+    }
+    let steps = mark.steps.iter().map(|step| parse_step_path(step)).collect::<Result<_, _>>()?;
+    Ok(MarkSucceeded { steps, outputs: mark.outputs.into_iter().collect(), reason: mark.reason })
 }
 
 #[tonic::async_trait]
@@ -383,9 +392,10 @@ impl run_service_server::RunService for RunGrpc {
             };
             let steps = steps.iter().map(|step| parse_step_path(step)).collect::<Result<_, _>>()?;
             let selection = RetrySelection::new(steps, request.all_failed);
+            let mark = request.mark_succeeded.map(parse_mark).transpose()?;
             let submitter = Some(submitter);
             let retry =
-                RetryRequest { request: id, run, selection, source, keep_successful, submitter };
+                RetryRequest { request: id, run, selection, mark, source, keep_successful, submitter };
             if request.dry_run {
                 return Ok(v1::RetryRunResponse {
                     plan: Some(runs.plan_retry(retry)?),

@@ -158,18 +158,22 @@ impl LiveRuns {
         }
     }
 
-    /// Names the steps of a run that no current worker can run, one line each.
+    /// Names the steps of a run that no current worker can run, and its undefined pools.
     pub fn unschedulable_steps(&self, run: &RunId) -> Result<Vec<String>, Error> {
         let id = run.clone();
         let read = move |state: &State| {
             let members = || state.workers().filter(|worker| !worker.is_removed);
-            if members().all(|worker| worker.ready_session.is_none()) {
-                return vec![explain::no_workers_message(members().next().is_some())];
-            }
-            let run = state.find_run(&id);
-            explain::unschedulable_messages(
-                run.map_or_else(Vec::new, |run| query::unschedulable_steps(state, run.number())),
-            )
+            let run = state.find_run(&id).map(|run| run.number());
+            let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
+                vec![explain::no_workers_message(members().next().is_some())]
+            } else {
+                explain::unschedulable_messages(
+                    run.map_or_else(Vec::new, |run| query::unschedulable_steps(state, run)),
+                )
+            };
+            let pools = run.into_iter().flat_map(|run| state.undefined_pools_of(run));
+            lines.extend(pools.map(|name| explain::undefined_pool_message(&name)));
+            lines
         };
         self.read(read)
     }
@@ -329,7 +333,7 @@ impl RunAccess for LiveRuns {
             return Ok(with_quarantine(reasons));
         }
         let holders = LockHolders {
-            of_mutex: &|mutex| self.logs.mutex_holder(mutex),
+            of_pool: &|pool| self.logs.pool_occupancy(pool),
             of_paths: &|step| self.logs.path_holder(step),
         };
         let mut reasons =

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
 use dagmar_common::graph::SecretLocation;
+use dagmar_common::pool::{self, PoolId, PoolOccupancy};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::display::{
     self, format_amount, format_count, format_cpus, format_requirements,
@@ -23,13 +24,13 @@ pub enum Liveness {
 /// Looks up the holders, as `RUN/STEP`, of the locks that local runs share across coordinators.
 #[derive(Clone, Copy)]
 pub struct LockHolders<'a> {
-    pub of_mutex: &'a dyn Fn(&str) -> Option<String>,
+    pub of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
     /// Takes the waiting step, and also returns the pattern that is held.
     pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
 }
 
 impl LockHolders<'static> {
-    pub const NONE: Self = LockHolders { of_mutex: &|_| None, of_paths: &|_| None };
+    pub const NONE: Self = LockHolders { of_pool: &|_| None, of_paths: &|_| None };
 }
 
 /// Renders reasons; `now` is log time, for deadlines. Returns nothing for a step that does not
@@ -86,6 +87,32 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
     steps.into_iter().map(|(step, reason)| line((format_step_path(&step), reason))).collect()
 }
 
+/// The warning about a pool that steps of a submission use, and that is not defined.
+pub fn undefined_pool_message(name: &str) -> String {
+    format!("pool `{name}` is not defined, so its steps will wait: {}", pool::set_command(name))
+}
+
+fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
+    const HOLDERS_MAX: usize = 10;
+    let PoolOccupancy { size, used, holders } = occupancy;
+    let set = pool::set_command(&pool.name);
+    let mut details = match size {
+        _ if pool.is_mutex => Vec::new(),
+        None => vec![format!("the pool is not defined: {set}")],
+        Some(0) => vec![format!("the pool has no slots: {set}")],
+        Some(size) => vec![format!("{used} of {} in use", format_count(u64::from(*size), "slot"))],
+    };
+    details.extend(holders.iter().take(HOLDERS_MAX).map(|holder| format!("held by {holder}")));
+    let others = u64::from(*used).saturating_sub(holders.len().min(HOLDERS_MAX) as u64);
+    if others > 0 && holders.len() > HOLDERS_MAX {
+        details.push(format!("and {others} more"));
+    } else if others > 0 {
+        let lost = format_count(others, "lost attempt");
+        details.push(format!("held by {lost} that may still be running"));
+    }
+    details
+}
+
 fn render_reason(
     path: Arc<str>,
     reason: WaitReason,
@@ -94,7 +121,7 @@ fn render_reason(
     holders: LockHolders<'_>,
 ) -> Explanation {
     if let WaitReason::Running { attempt, has_started: false, .. }
-    | WaitReason::Mutex { attempt, .. } = &reason
+    | WaitReason::Pool { attempt, .. } = &reason
         && let Some((holder, pattern)) = (holders.of_paths)(&path)
     {
         let message = format!("attempt {attempt} is waiting for files in use by another run");
@@ -124,11 +151,15 @@ fn render_reason(
             }
             details
         }
-        WaitReason::Mutex { name, holder: known_holder, .. } if liveness == Liveness::Live => {
-            // The lock's file knows the trials of other coordinators too.
-            let holder =
-                (holders.of_mutex)(name).or_else(|| known_holder.as_deref().map(str::to_owned));
-            holder.map(|holder| format!("held by {holder}")).into_iter().collect()
+        WaitReason::Pool { pool, occupancy, .. } if liveness == Liveness::Live => {
+            // The files of the locks know the trials of other coordinators too.
+            let shared = (holders.of_pool)(pool).filter(|it| it.used > 0 || occupancy.is_none());
+            match (&shared, occupancy) {
+                // In a directory, an undefined pool is unlimited.
+                (Some(shared), _) if shared.size.is_none() => Vec::new(),
+                (Some(known), _) | (None, Some(known)) => pool_details(pool, known),
+                (None, None) => Vec::new(),
+            }
         }
         WaitReason::Running { worker, suspended_since: Some(since), .. }
             if liveness == Liveness::Live =>
@@ -166,7 +197,7 @@ fn render_reason(
             let step = format_step_path(&step);
             format!("waiting for {step} (interrupted)")
         }
-        WaitReason::Running { attempt, .. } | WaitReason::Mutex { attempt, .. }
+        WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. }
             if liveness == Liveness::Interrupted =>
         {
             format!("attempt {attempt} will start when the run resumes")
@@ -214,8 +245,8 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format!("attempt {attempt} is running on worker {worker}")
         }
         WaitReason::Approval { prompt } => prompt.to_string(),
-        WaitReason::Mutex { name, attempt, .. } => {
-            format!("attempt {attempt} is waiting for the mutex `{name}`")
+        WaitReason::Pool { pool, attempt, .. } => {
+            format!("attempt {attempt} is waiting for the {pool}")
         }
         WaitReason::Items { noun, open, ended, failed, count } => {
             let items = format_count(u64::from(count), noun);
@@ -318,7 +349,7 @@ mod tests {
     #[track_caller]
     fn check(reason: WaitReason, expected: &str, details: &[&str]) {
         let holders =
-            LockHolders { of_mutex: &|_| Some("other-run/load".to_owned()), of_paths: &|_| None };
+            LockHolders { of_pool: &|_| Some(PoolOccupancy { size: Some(1), used: 1, holders: vec!["other-run/load".to_owned()] }), of_paths: &|_| None };
         let now = LogTime(5_000_000);
         let rendered = &render_reasons(Some("fit"), vec![reason], now, Liveness::Live, holders)[0];
         assert_eq!((rendered.message.as_str(), &*rendered.path), (expected, "fit"));
@@ -346,7 +377,7 @@ mod tests {
     #[test]
     fn the_holder_of_a_mutex_is_named() {
         check(
-            WaitReason::Mutex { name: "db".into(), attempt: 1, holder: None },
+            WaitReason::Pool { pool: PoolId::mutex("db"), attempt: 1, occupancy: None },
             "attempt 1 is waiting for the mutex `db`",
             &["held by other-run/load"],
         );

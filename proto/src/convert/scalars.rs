@@ -72,6 +72,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
         OutputKind::CacheStatus => v1::OutputKind::CacheStatus,
         OutputKind::Trace => v1::OutputKind::Trace,
         OutputKind::Environment => v1::OutputKind::Environment,
+        OutputKind::SuccessMark => v1::OutputKind::SuccessMark,
     }
 }
 

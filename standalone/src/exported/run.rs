@@ -422,7 +422,7 @@ fn strip_limits(graph: &mut Graph) {
     }
     for task in &mut graph.tasks {
         (task.placement, task.resources) = Default::default();
-        task.mutex = None;
+        (task.mutex, task.pool) = (None, None);
         // The containers of an exported run share no cache.
         task.trace |= task.cache.take().is_some();
     }

@@ -11,6 +11,7 @@ pub mod generated_sections;
 pub mod maps;
 pub mod mutexes;
 pub mod path_locks;
+pub mod pools;
 pub mod python_values;
 pub mod resident_release;
 pub mod unreachable_steps;

@@ -1,5 +1,6 @@
 //! Running something again, and comparing runs.
 
 pub mod changed_pipelines;
+pub mod mark_succeeded;
 pub mod selection;
 pub mod traces;

@@ -258,7 +258,7 @@ impl Listener {
                 format!("cannot start `{program}`: cannot start its guard process: {error}")
             }
             (SpawnStage::Lock, _) => {
-                format!("cannot start `{program}`: cannot lock the step's mutex: {error}")
+                format!("cannot start `{program}`: cannot lock the step's pool or mutex: {error}")
             }
             (SpawnStage::Pipes, _) => {
                 format!("cannot start `{program}`: cannot create pipes for its output: {error}")

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 pub(super) use adopt::restore_running;
 pub use config::ExecutorConfig;
+use dagmar_common::pool::PoolId;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
@@ -48,7 +49,7 @@ use crate::task::variables::{EDITABLE_ROOT, TRACE_REPORT, TRACED};
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
-use crate::{mutexes, run_as};
+use crate::{pool_locks, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct TrialRunner {
@@ -302,7 +303,7 @@ impl TrialRunner {
         if !self.allocate(trials, start) {
             return Err(StartRefusal::Returned(None));
         }
-        let lock = self.mutex_lock(start)?;
+        let lock = self.pool_lock(start)?;
         let mut own_variables = PackedStrings::new();
         let attempt = self.attempts.as_ref().map(|it| it.begin(start, &mut own_variables));
         let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
@@ -440,13 +441,13 @@ impl TrialRunner {
         workspace.map_or(&self.project, Workspace::path)
     }
 
-    /// The lock that the supervisor must hold for a trial with a mutex: its file and its holder.
-    fn mutex_lock(&self, start: &StartTrial) -> Result<Option<PackedStrings>, StartRefusal> {
-        let (Some(directory), Some(name)) = (&self.mutexes, &start.task.mutex) else {
+    /// The lock that the supervisor must hold for a trial with a pool or a mutex: its path and its holder.
+    fn pool_lock(&self, start: &StartTrial) -> Result<Option<PackedStrings>, StartRefusal> {
+        let (Some(directory), Some(pool)) = (&self.mutexes, PoolId::of(&start.task)) else {
             return Ok(None);
         };
-        let write_failed = |error| StartRefusal::write_failed("the mutex files", &error);
-        let file = mutexes::file(directory, name).map_err(write_failed)?;
+        let write_failed = |error| StartRefusal::write_failed("the lock files", &error);
+        let file = pool_locks::create(directory, &pool).map_err(write_failed)?;
         let holder = format_step_reference(&start.name.run_id, &start.name.path);
         let mut lock = PackedStrings::new();
         let is_valid = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());

@@ -19,7 +19,7 @@ mod file_limit;
 mod fork_servers;
 mod guard;
 pub mod limits;
-mod locks;
+pub mod locks;
 pub mod masks;
 mod outgoing;
 mod output;

@@ -1,19 +1,42 @@
 //! Locks that tasks of several supervisors share: files held with flock.
 //!
 //! The file stays open here and in the processes of the task, so the lock is free when all of them
-//! have ended, however they ended.
+//! have ended, however they ended. A mutex is one file. A pool is a directory with a file for each
+//! slot, and one with the number of slots that may be held.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 use crate::packed::PackedView;
 
+/// flock cannot wait for the first of several files, or for a new size.
+const POOL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The file with the size of a pool, in decimal.
+pub fn size_file(pool: &Path) -> PathBuf {
+    pool.join("size")
+}
+
+/// None if the pool is not defined, which makes it unlimited.
+pub fn pool_size(pool: &Path) -> Option<u32> {
+    std::fs::read_to_string(size_file(pool)).ok()?.trim().parse().ok()
+}
+
+/// Slots are numbered from 0 without gaps, and their files are never removed.
+pub fn slot_file(pool: &Path, slot: u32) -> PathBuf {
+    pool.join(slot.to_string())
+}
+
 /// A lock that a task needs.
-pub struct Lock {
-    path: CString,
+pub(crate) struct Lock {
+    /// The file of a mutex, or the directory of a pool.
+    path: PathBuf,
     /// The content of the file while the lock is held, which names the holder.
     holder: CString,
 }
@@ -22,34 +45,81 @@ impl Lock {
     /// None unless the list has a path and a holder.
     pub fn new(list: PackedView<'_>) -> Option<Self> {
         let mut strings = list.iter();
-        let (path, holder) = (strings.next()?.to_owned(), strings.next()?.to_owned());
-        Some(Lock { path, holder })
-    }
-
-    pub fn open(&self) -> Result<OwnedFd, Errno> {
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        rustix::fs::open(&*self.path, flags, Mode::RUSR | Mode::WUSR)
+        let path = OsStr::from_bytes(strings.next()?.to_bytes()).into();
+        Some(Lock { path, holder: strings.next()?.to_owned() })
     }
 
     /// Takes the lock if it is free.
-    pub fn try_acquire(&self, file: &OwnedFd) -> Result<bool, Errno> {
-        match self.acquire_with(file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(errno) => Err(errno),
+    pub fn try_acquire(&self) -> Result<Option<OwnedFd>, Errno> {
+        let file = if self.path.is_dir() {
+            try_take_slot(&self.path)?
+        } else {
+            try_lock(open(&self.path)?)?
+        };
+        Ok(file.map(|file| self.sign(file)))
+    }
+
+    /// Waits for the lock. None if it was no longer wanted.
+    pub fn acquire(&self, is_wanted: impl Fn() -> bool) -> Result<Option<OwnedFd>, Errno> {
+        if !self.path.is_dir() {
+            let file = open(&self.path)?;
+            rustix::io::retry_on_intr(|| rustix::fs::flock(&file, FlockOperation::LockExclusive))?;
+            return Ok(Some(self.sign(file)));
         }
+        while is_wanted() {
+            if let Some(file) = self.try_acquire()? {
+                return Ok(Some(file));
+            }
+            std::thread::sleep(POOL_POLL_INTERVAL);
+        }
+        Ok(None)
     }
 
-    /// Waits for the lock.
-    pub fn acquire(&self, file: &OwnedFd) -> Result<(), Errno> {
-        self.acquire_with(file, FlockOperation::LockExclusive)
-    }
-
-    fn acquire_with(&self, file: &OwnedFd, operation: FlockOperation) -> Result<(), Errno> {
-        rustix::io::retry_on_intr(|| rustix::fs::flock(file, operation))?;
+    fn sign(&self, file: OwnedFd) -> OwnedFd {
         // The holder's name is only informational; the lock is held even if this write fails.
-        let _ = rustix::fs::ftruncate(file, 0);
-        let _ = rustix::io::pwrite(file, self.holder.as_bytes(), 0);
-        Ok(())
+        let _ = rustix::fs::ftruncate(&file, 0);
+        let _ = rustix::io::pwrite(&file, self.holder.as_bytes(), 0);
+        file
+    }
+}
+
+/// Counts all held slots, since those beyond the size are still in use after a pool has shrunk.
+fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    // Whoever has locked the directory is the only one to count and take slots.
+    let Some(directory) = try_lock(rustix::fs::open(pool, flags, Mode::empty())?)? else {
+        return Ok(None);
+    };
+    let (mut slots, mut held, mut free) = (0, 0, None);
+    while slot_file(pool, slots).exists() {
+        match try_lock(open(&slot_file(pool, slots))?)? {
+            Some(file) => free = free.or(Some(file)),
+            None => held += 1,
+        }
+        slots += 1;
+    }
+    if pool_size(pool).is_some_and(|size| held >= size) {
+        return Ok(None);
+    }
+    if free.is_some() {
+        return Ok(free);
+    }
+    let file = open(&slot_file(pool, slots))?;
+    // Under `sudo`, the file has to belong to the caller.
+    let owner = rustix::fs::fstat(&directory)?;
+    let _ = std::os::unix::fs::fchown(&file, Some(owner.st_uid), Some(owner.st_gid));
+    try_lock(file)
+}
+
+fn open(path: &Path) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)
+}
+
+fn try_lock(file: OwnedFd) -> Result<Option<OwnedFd>, Errno> {
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(errno) => Err(errno),
     }
 }

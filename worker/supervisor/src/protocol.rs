@@ -45,7 +45,7 @@ pub enum Request<'a> {
         id: u32,
     },
     /// The next spawn with this fence waits until it holds a lock. `lock` is a list of two: the
-    /// file to lock, and the text that the file then contains, which names the holder.
+    /// file of a mutex or the directory of a pool, and the text that names the holder.
     Lock {
         fence: u64,
         lock: PackedView<'a>,

@@ -190,6 +190,7 @@ impl Supervisor {
             let Some(task) = self.tasks.get_mut(slot) else { continue };
             let due = task.due();
             if let Some(process) = &mut task.process {
+                process.lock.clone_from(&job.lock);
                 let started = Event::Started(process.started(fence));
                 self.outgoing.push_lazily(&started, now + LAZY_FLUSH_US);
                 if let Some(resident) = &mut process.resident {
@@ -237,6 +238,7 @@ impl Supervisor {
         let Some(task) = self.tasks.make_idle(slot) else { return };
         let (fence, cpu_millis) = (task.fence, std::mem::take(&mut task.cpu_millis));
         let Some(process) = &mut task.process else { return };
+        process.lock = None;
         process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
         let exited = process.exited(fence, ProcessExit::Code(code), now);
         self.report_end_by(TaskEnd::Exited(exited), flush_by);

@@ -111,7 +111,8 @@ impl SpawnContext {
         let resident = job.resident.map(|it| Resident::new(job, it).map(Box::new));
         let resident = resident.transpose().map_err(pipe_error)?;
         files.extend(resident.as_ref().map(|resident| resident.peer()));
-        files.extend(job.lock.as_ref().map(|lock| lock.as_fd()));
+        // A resident process outlives its task, so only the supervisor holds the lock.
+        files.extend(job.lock.as_ref().filter(|_| resident.is_none()).map(|lock| lock.as_fd()));
         let guard = self.start_guard(job)?;
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
         let fork = server.and_then(|server| self.fork_servers.fork(job, directory, &files, server));

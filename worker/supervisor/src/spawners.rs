@@ -132,9 +132,8 @@ impl SpawnPool {
     }
 
     /// Queues a job once it has its lock. It takes no CPU while it waits.
-    pub fn push_locked(&self, mut job: Job, mutex: Lock) -> io::Result<()> {
-        let file = mutex.open()?;
-        if mutex.try_acquire(&file)? {
+    pub fn push_locked(&self, mut job: Job, wanted: Lock) -> io::Result<()> {
+        if let Some(file) = wanted.try_acquire()? {
             job.lock = Some(Arc::new(file));
             self.push(job);
             return Ok(());
@@ -146,7 +145,7 @@ impl SpawnPool {
         std::thread::Builder::new()
             .name("lock".to_owned())
             .stack_size(64 << 10)
-            .spawn(move || shared.wait_for_lock(waiter_id, &mutex, file))?;
+            .spawn(move || shared.wait_for_lock(waiter_id, &wanted))?;
         queue.lock_waiters.push((waiter_id, job));
         Ok(())
     }
@@ -263,8 +262,9 @@ impl Shared {
 
     /// Blocks until the lock is free. If its job was taken back meanwhile, the lock is released at
     /// once. An error, such as a lack of memory for locks, is reported by the start that fails.
-    fn wait_for_lock(&self, waiter_id: u64, mutex: &Lock, file: OwnedFd) {
-        let acquired = mutex.acquire(&file);
+    fn wait_for_lock(&self, waiter_id: u64, wanted: &Lock) {
+        let is_wanted = || lock(&self.queue).lock_waiters.iter().any(|(id, _)| *id == waiter_id);
+        let Some(acquired) = wanted.acquire(is_wanted).transpose() else { return };
         let mut queue = lock(&self.queue);
         let Some(index) = queue.lock_waiters.iter().position(|(waiting, _)| *waiting == waiter_id)
         else {
@@ -272,7 +272,7 @@ impl Shared {
         };
         let (_, mut job) = queue.lock_waiters.swap_remove(index);
         match acquired {
-            Ok(()) => {
+            Ok(file) => {
                 job.lock = Some(Arc::new(file));
                 queue.cpu_queue.push(job);
                 self.wake_one(&queue);

@@ -65,8 +65,8 @@ pub struct Process {
     /// For a task that was forked.
     pub fork: Option<Fork>,
     pub resident: Option<Box<Resident>>,
-    /// Held until all processes of the task have ended.
-    _lock: Option<Arc<OwnedFd>>,
+    /// Held until all processes of the task have ended, or its resident process is idle.
+    pub lock: Option<Arc<OwnedFd>>,
     started_wall_us: i64,
     started_at: u64,
     cause: ExitCause,
@@ -116,7 +116,7 @@ impl Task {
             guard: spawned.guard,
             fork: spawned.fork,
             resident: spawned.resident,
-            _lock: spawned.lock,
+            lock: spawned.lock,
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,

@@ -159,7 +159,7 @@ codes! {
     MissingParameter = "E0133",
     fix: "Pass it with `-p NAME=VALUE`, or give it a `default`.";
 
-    /// The name of a mutex is invalid.
+    /// The name of a pool or a mutex is invalid.
     MutexName = "E0134",
     fix: "Use letters, digits, `-`, `_` and `.`, and start with a letter or digit.";
 

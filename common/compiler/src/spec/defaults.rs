@@ -8,7 +8,7 @@ use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
-use super::{cache, foreign_templates, python};
+use super::{cache, foreign_templates, python, retry_and_limits};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
@@ -19,6 +19,7 @@ pub(crate) struct Defaults<'t> {
     pub is_magnus: bool,
     pub environment: TaskEnvironment,
     pub shell: Shell,
+    pub pool: Option<String>,
     /// The interpreter of Python functions, or the directory of its virtual environment.
     pub python: Option<String>,
     /// Module aliases under which Python functions can import the Dagmar API.
@@ -88,6 +89,9 @@ impl Defaults<'_> {
         }
         if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
             merged.shell = shell;
+        }
+        if let Some(field) = fields.get("pool") {
+            merged.pool = retry_and_limits::read_pool_name(field, "pool", report);
         }
         cache::read(fields, &mut merged.caching, report);
         merged

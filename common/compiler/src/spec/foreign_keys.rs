@@ -207,9 +207,10 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         "write `max_parallel: 4`; `dagmar run --jobs N` limits a whole local run",
     ),
     entry(
-        "concurrency resource_group synchronization pool lock",
+        "concurrency resource_group synchronization slots lock",
         &[&TASK],
-        "write `mutex: warehouse` to run one such step at a time, across all runs",
+        "write `pool: warehouse` to limit such steps across all runs, or `mutex: warehouse` to run \
+         one at a time",
     ),
     entry(
         "runs-on node_selector queue work_pool tags",

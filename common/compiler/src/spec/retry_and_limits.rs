@@ -11,7 +11,13 @@ use crate::yaml::View;
 
 /// Returns a task that has the step's policy, and defaults for everything else.
 pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
-    let mutex = step.get("mutex").and_then(|field| read_mutex(field, report));
+    let mutex = step.get("mutex").and_then(|field| read_pool_name(field, "mutex", report));
+    if let (Some(mutex), Some(pool)) = (step.get("mutex"), step.get("pool")) {
+        report
+            .error(DiagnosticCode::SynonymousKeys, pool.key.span, "`pool` cannot be combined with `mutex`")
+            .note(mutex.key.span, "is a pool with one slot")
+            .help("remove one of them");
+    }
     let mut task = Task { mutex, ..Task::default() };
     let retry = step.get("retry");
     let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
@@ -43,11 +49,11 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
     task
 }
 
-fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+pub(super) fn read_pool_name(field: Field<'_>, key: &str, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
-    if !graph::is_mutex_name(name.value) {
-        let message = format!("invalid mutex name `{}`", sanitize(name.value));
-        report.error(DiagnosticCode::MutexName, name.span, message).help(graph::MUTEX_NAME_RULE);
+    if !graph::is_pool_name(name.value) {
+        let message = format!("invalid {key} name `{}`", sanitize(name.value));
+        report.error(DiagnosticCode::MutexName, name.span, message).help(graph::POOL_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())

@@ -232,7 +232,7 @@ fn read_task<'t>(
         returns,
         catalog,
         secrets,
-
+        pool: settings.pool.filter(|_| policy.mutex.is_none()),
         varies: patterns("varies", report),
         keep: patterns("keep", report),
         ..policy

@@ -76,7 +76,7 @@ fn only_near_misses_next_to_dag_are_reported() {
 
 #[test]
 fn planned_keys_are_rejected_with_a_message() {
-    let keys = ["slots"];
+    let keys = ["context_path"];
     for key in keys {
         let expected = format!("2:19 E0118 `{key}` is not supported yet");
         check_task(&format!("{key}: 1"), &[&expected]);
@@ -152,6 +152,9 @@ fn mutex_names_are_validated() {
         let expected = format!("2:26 E0134 invalid mutex name `{name}` ({help})");
         check_task(&format!("mutex: {name}"), &[expected.as_str()]);
     }
+    check_task("pool: warehouse", &[]);
+    check_task("pool: []", &["2:25 E0104 `pool` must be a string, found a list"]);
+    check_task("pool: a, mutex: b", &["2:19 E0124 `pool` cannot be combined with `mutex` (remove one of them)"]);
     check_task("mutex: []", &["2:26 E0104 `mutex` must be a string, found a list"]);
 }
 

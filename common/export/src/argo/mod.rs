@@ -29,6 +29,12 @@ impl Exporter for ArgoSettings {
     }
 
     fn check_task(&self, task: &Task) -> Option<Limitation> {
+        if task.pool.as_ref().is_some_and(|name| !name.is_ascii()) {
+            return Some(Limitation {
+                reason: "uses a pool whose name cannot be a key of a ConfigMap",
+                help: "use only ASCII characters in the name of the pool",
+            });
+        }
         let has = |name: &String| self.secrets.iter().any(|secret| secret.variable == *name);
         (!task.secrets.variables().iter().all(has)).then_some(Limitation {
             reason: "needs a secret that is not available to pods",
@@ -39,13 +45,13 @@ impl Exporter for ArgoSettings {
     /// All finalizers share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
-            (task.environment.container.clone(), task.mutex.clone(), self.override_for(task))
+            (task.environment.container.clone(), task.mutex.clone(), task.pool.clone(), self.override_for(task))
         };
         let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
         let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);
         let limitation = Limitation {
             reason: "needs different pod settings than the other finalizers",
-            help: "use the same `container`, `mutex` and `overrides` for all finalizers",
+            help: "use the same `container`, `mutex`, `pool` and `overrides` for all finalizers",
         };
         others
             .map(|(path, _)| Unsupported { element: PipelineElement::Step(path), limitation })

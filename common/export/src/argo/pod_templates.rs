@@ -86,6 +86,10 @@ impl Writer<'_> {
         if let Some(mutex) = task.and_then(|task| task.mutex.as_ref()) {
             template["synchronization"] = json!({ "mutexes": [{ "name": mutex }] });
         }
+        if let Some(pool) = task.and_then(|task| task.pool.as_ref()) {
+            let size = json!({ "name": "dagmar-pools", "key": pool });
+            template["synchronization"] = json!({ "semaphores": [{ "configMapKeyRef": size }] });
+        }
         let own = json!({ "name": VOLUME, "mountPath": MOUNT_PATH });
         let claims = self.argo.claims.iter().enumerate();
         let claims = claims.map(

@@ -37,7 +37,11 @@ impl Exporter for StepFunctionsSettings {
             reason: "uses a `mutex`",
             help: "order the steps with `needs` instead of `mutex`",
         });
-        mutex.or(task.environment.container.is_some().then_some(Limitation {
+        let pool = task.pool.is_some().then_some(Limitation {
+            reason: "uses a `pool`",
+            help: "limit a map with `max_parallel` instead of `pool`",
+        });
+        mutex.or(pool).or(task.environment.container.is_some().then_some(Limitation {
             reason: "sets its own container",
             help: "task_definition: …    with an image that contains all required tools",
         }))

@@ -12,7 +12,7 @@ use crate::ids::Digest;
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::record::artifacts::ArtifactLister;
-use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, display};
+use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, SuccessMark, display};
 use crate::step_path::format_step_path;
 use crate::time::WallTime;
 use crate::value::Value;
@@ -104,6 +104,13 @@ pub(super) fn write_tail<W: Write>(
         json.text_field("by", &decision.user)?;
         json.text_field("comment", &decision.comment)?;
         write_time(json, "time", Some(decision.decided_at))?;
+        json.end_object()?;
+    }
+    if let Some(mark) = SuccessMark::find(&node.outputs) {
+        json.object_field("marked_succeeded")?;
+        json.text_field("by", &mark.user)?;
+        json.text_field("reason", &mark.reason)?;
+        write_time(json, "time", Some(mark.marked_at))?;
         json.end_object()?;
     }
     write_parameters(json, "outputs", &node.outputs)?;

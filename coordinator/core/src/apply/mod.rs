@@ -83,7 +83,14 @@ impl State {
             }
             Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by),
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
-            Command::Hello(hello) => self.on_hello(entry, hello, out),
+            Command::Hello(hello) => {
+                self.scheduler.pools.are_external |= hello.enforces_pools;
+                self.on_hello(entry, hello, out)
+            }
+            Command::SetPool { name, size } => {
+                self.scheduler.set_pool(name, size);
+                Reply::Done
+            }
             Command::WorkerReady { worker, incarnation, session, reacquire } => {
                 *units += reacquire.len() as u32;
                 self.on_worker_ready(entry, (worker, incarnation), session, &reacquire, out)

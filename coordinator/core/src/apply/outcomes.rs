@@ -105,6 +105,6 @@ impl State {
         worker.unlink(&mut self.leases, fence, &self.scheduler.classes);
         self.workers.leases -= 1;
         self.scheduler.candidates.insert(lease.worker);
-        self.scheduler.release_mutex(lease.class);
+        self.scheduler.release_slot(lease.class, fence);
     }
 }

@@ -123,7 +123,7 @@ impl State {
             row.is_live = false;
         }
         if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry {
-            self.scheduler.hold_mutex(lease.class, entry.now + wait);
+            self.scheduler.keep_slot_until(lease.class, entry.now + wait);
         }
         self.prepare_isolation(entry, &lease, expiry);
         self.turn(lease.slot, entry, out).on_lease_expired(fence, &lease, expiry);
@@ -169,9 +169,10 @@ impl State {
         let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
         let class =
             self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
-        // A trial with a mutex is not reacquired: another one may hold the mutex by now.
+        // Another trial may have taken its slot in the pool by now.
+        let has_slot = self.leases.get(fence).is_some_and(|it| self.scheduler.has_slot(it.class));
         let may_share =
-            class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
+            class.is_some_and(|class| has_slot && self.is_compatible(row, class));
         let has_cpus =
             row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
@@ -186,6 +187,7 @@ impl State {
         let Some(lease) = self.leases.get_mut(fence) else { return false };
         (lease.is_live, lease.is_recalled) = (true, false);
         let (slot, node, class) = (lease.slot, lease.node, lease.class);
+        self.scheduler.take_slot(class, fence);
         let class = &self.scheduler.classes[class as usize];
         self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
         self.workers.leases += 1;

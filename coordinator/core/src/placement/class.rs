@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::ids::{RunNo, WorkerNo};
+use dagmar_common::pool::PoolId;
 use dagmar_common::time::{LogTime, Span};
 
 use crate::ruleset::Ruleset;
@@ -20,8 +21,8 @@ pub(crate) struct SchedulingClass {
     pub guarantees: ExecutionGuarantees,
     /// Whether each trial runs in isolation, because its workers were lost repeatedly.
     pub is_isolated: bool,
-    /// The hash of the name of its mutex; 0: none.
-    pub mutex: u64,
+    /// The pool or mutex in which each of its leases holds a slot.
+    pub pool: Option<PoolId>,
     /// Mean run time of its trials; None before the first one ended.
     pub mean_duration: Option<u64>,
     /// Runs with ready trials of this class. Derived from their queues.
@@ -50,7 +51,7 @@ impl SchedulingClass {
             placement: Placement::default(),
             guarantees,
             is_isolated: false,
-            mutex: 0,
+            pool: None,
             mean_duration: None,
             waiting: BTreeSet::new(),
             blocked_since: now,
@@ -101,9 +102,10 @@ impl SchedulingClass {
     /// The number of leases a worker may prefetch beyond its capacity. Zero for exclusive and
     /// non-idempotent tasks: if their worker is lost, trials that were only queued on it would be
     /// blocked or end as unknown. Also zero for tasks that need other resources, since a queued
-    /// lease can wait only for CPUs.
+    /// lease can wait only for CPUs, and for tasks in a pool, whose slot would be idle meanwhile.
     pub fn prefetch_limit(&self, cpu_millis: u32, ruleset: &Ruleset) -> u32 {
-        if self.is_isolated || !self.guarantees.is_none() || !self.placement.amounts.is_empty() {
+        let needs_more = !self.placement.amounts.is_empty() || self.pool.is_some();
+if self.is_isolated || !self.guarantees.is_none() || needs_more {
             return 0;
         }
         let Some(mean) = self.mean_duration else { return 0 };

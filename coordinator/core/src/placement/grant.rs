@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::record::NodeStatus;
-use dagmar_common::time::LogTime;
 
 use super::anti_affinity::ReadyTrial;
 use super::{SchedulingClass, WaitingRun};
@@ -33,10 +32,11 @@ impl State {
     /// Grants leases: step 6 of apply.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         self.requeue_touched(entry);
+        self.scheduler.expire_slots(entry.now);
         self.scheduler.is_unfinished = false;
-        let mut open = self.open_classes(entry);
+        let mut open = self.open_classes();
         let (mut pairs, mut grants, mut avoided) = (0, 0, Vec::new());
-        while let Some(index) = self.next_class(&mut open, entry) {
+        while let Some(index) = self.next_class(&mut open) {
             if pairs >= self.ruleset.schedule_pairs || grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
                 break;
@@ -118,12 +118,12 @@ impl State {
         }
     }
 
-    fn open_classes(&self, entry: EntryContext) -> Vec<ClassSearch> {
+    fn open_classes(&self) -> Vec<ClassSearch> {
         let workers = self.workers.rows.len() as u32;
         let candidates = &self.scheduler.candidates;
         let classes = (0..).zip(&self.scheduler.classes);
         let waiting = classes.filter(|(number, class)| {
-            !class.waiting.is_empty() && self.scheduler.is_mutex_free(*number, entry.now)
+            !class.waiting.is_empty() && self.scheduler.has_slot(*number)
         });
         let open = waiting.filter_map(|(number, class)| {
             let rank = Reverse(class.placement.priority);
@@ -146,10 +146,10 @@ impl State {
     }
 
     /// Picks the open class whose head has the smallest key, and closes classes without waiting
-    /// runs and those whose mutex is held.
-    fn next_class(&mut self, open: &mut Vec<ClassSearch>, entry: EntryContext) -> Option<usize> {
+    /// runs and those whose pool is full.
+    fn next_class(&mut self, open: &mut Vec<ClassSearch>) -> Option<usize> {
         open.retain_mut(|search| {
-            if !self.scheduler.is_mutex_free(search.class, entry.now) {
+            if !self.scheduler.has_slot(search.class) {
                 return false;
             }
             let class = &mut self.scheduler.classes[search.class as usize];
@@ -247,7 +247,7 @@ impl State {
         out: &mut ApplyOutput,
     ) -> u32 {
         let class = &mut self.scheduler.classes[number as usize];
-        let is_uncontended = is_only_class && class.waiting.len() == 1 && class.mutex == 0;
+        let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
         self.unreserve(number);
         let count = if is_uncontended { capacity } else { 1 };
@@ -303,7 +303,7 @@ impl State {
                 next: 0,
             },
         );
-        self.scheduler.hold_mutex(class, LogTime(u64::MAX));
+        self.scheduler.take_slot(class, fence);
         let class = &self.scheduler.classes[class as usize];
         self.workers.get_mut(worker).link(&mut self.leases, fence, class, is_charged);
         self.workers.leases += 1;
@@ -315,10 +315,10 @@ impl State {
     /// Reserves the worker that fits best for a class that has waited too long.
     fn reserve(&mut self, entry: EntryContext) {
         for number in 0..self.scheduler.classes.len() as u32 {
-            let is_free = self.scheduler.is_mutex_free(number, entry.now);
+            let is_free = self.scheduler.has_slot(number);
             let class = &mut self.scheduler.classes[number as usize];
             if !is_free {
-                // A class that waits for its mutex needs no worker yet.
+                // A class that waits for its pool needs no worker yet.
                 class.blocked_since = entry.now;
             }
             if class.waiting.is_empty() || !is_free {

@@ -1,7 +1,7 @@
 //! The cluster-wide queue: steps that wait for a worker, grouped by their requirements.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dagmar_common::graph::Placement;
 use dagmar_common::ids::Fence;
@@ -75,17 +75,19 @@ impl State {
     /// The number of waiting trials in each queue, by run slot and queue index.
     fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
         let mut waiting = BTreeMap::new();
-        let mut mutexes = BTreeSet::new();
+        let mut free_slots = BTreeMap::new();
         for (slot, run) in self.runs.live() {
             // Queues of a stopping run have no key.
             let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
             for (index, queue) in queues {
-                let steps = match self.scheduler.classes[queue.class as usize].mutex {
-                    0 => u64::from(queue.len),
-                    _ if !self.scheduler.is_mutex_free(queue.class, self.log_time()) => 0,
-                    // Only one trial at a time can hold it.
-                    mutex => u64::from(mutexes.insert(mutex)),
-                };
+                let mut steps = u64::from(queue.len);
+                // More workers do not help the steps for which a pool has no slot.
+                if let Some(pool) = &self.scheduler.classes[queue.class as usize].pool {
+                    let all = || u64::from(self.scheduler.pools.free_slots(pool));
+                    let free = free_slots.entry(pool).or_insert_with(all);
+                    steps = steps.min(*free);
+                    *free -= steps;
+                }
                 if steps > 0 {
                     waiting.insert((slot, index), steps);
                 }

@@ -37,7 +37,7 @@ impl State {
         let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
         // Here and not in the graph, so that it also applies to generated steps.
         let task = match &context.reproduction {
-            Some(reproduction) => Arc::new(task.in_reproduction(reproduction)),
+            Some(reproduction) => Arc::new(task.at_step(&path, reproduction)),
             None => task,
         };
         let project =

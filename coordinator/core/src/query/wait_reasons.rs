@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
 use dagmar_common::record::{NodeStatus, RunStatus};
-use dagmar_common::step_path::format_step_reference;
+use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
@@ -73,12 +73,12 @@ pub enum WaitReason {
         /// The prompt, and the command that answers it.
         prompt: Arc<str>,
     },
-    /// The step waits for its mutex.
-    Mutex {
-        name: Arc<str>,
+    /// The step waits for its mutex, or for a slot of its pool.
+    Pool {
+        pool: PoolId,
         attempt: u32,
-        /// The trial that holds it, as `RUN/STEP`; None if that is one of another coordinator.
-        holder: Option<Arc<str>>,
+        /// None if the step is leased, and waits for locks that other coordinators share.
+        occupancy: Option<PoolOccupancy>,
     },
     /// A composite whose items are running.
     Items {
@@ -268,14 +268,9 @@ fn add_node_reasons(
         NodeStatus::Leased if run.task_of(row).is_some() => {
             let Some(lease) = state.leases.live(Fence(node.fence)) else { return };
             let has_started = running.contains(Fence(node.fence));
-            let task = run.task_of(row).map(|task| &run.graph.tasks[task.0 as usize]);
-            if let Some(name) = task.and_then(|task| task.mutex.as_deref()).filter(|_| !has_started)
-            {
-                return reasons.push(WaitReason::Mutex {
-                    name: name.into(),
-                    attempt,
-                    holder: None,
-                });
+            let pool = state.scheduler.classes[lease.class as usize].pool.clone();
+            if let Some(pool) = pool.filter(|_| !has_started && state.scheduler.pools.are_external) {
+                return reasons.push(WaitReason::Pool { pool, attempt, occupancy: None });
             }
             let worker = state.workers.get(lease.worker);
             reasons.push(WaitReason::Running {
@@ -359,13 +354,10 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     let Some(task) = run.task_of(row) else { return };
     let queue = &run.queues[run.queue_index(row, task)];
     let class = &state.scheduler.classes[queue.class as usize];
-    let name = run.graph.tasks[task.0 as usize].mutex.as_deref();
-    if let Some(name) =
-        name.filter(|_| !state.scheduler.is_mutex_free(queue.class, state.log_time()))
-    {
-        let attempt = u32::from(run.nodes.get(row).failed_attempts) + 1;
-        let holder = mutex_holder(state, class.mutex);
-        return reasons.push(WaitReason::Mutex { name: name.into(), attempt, holder });
+    if let Some(pool) = class.pool.clone().filter(|_| !state.scheduler.has_slot(queue.class)) {
+        let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
+        let occupancy = Some(state.pool_occupancy(&pool));
+        return reasons.push(WaitReason::Pool { pool, attempt, occupancy });
     }
     let need = class.cpu_millis();
     let workers = (0..).map(WorkerNo).zip(&state.workers.rows);
@@ -396,14 +388,6 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     if runs > 0 {
         reasons.push(WaitReason::BehindRuns { runs });
     }
-}
-
-fn mutex_holder(state: &State, mutex: u64) -> Option<Arc<str>> {
-    let classes = &state.scheduler.classes;
-    let mut live = state.leases.iter().filter(|(_, lease)| lease.is_live);
-    let (_, lease) = live.find(|(_, lease)| classes[lease.class as usize].mutex == mutex)?;
-    let run = state.runs.get(lease.slot);
-    Some(format_step_reference(&run.id, &run.path(lease.node)).into())
 }
 
 pub(super) fn unschedulable_reason(

@@ -2,6 +2,7 @@
 //! next generation or a new run imports.
 
 mod changes;
+mod marks;
 mod outcomes;
 mod plan;
 mod reason;
@@ -21,6 +22,7 @@ use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::{NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value};
+pub use marks::{MarkError, MarkedSteps};
 use outcomes::{StepOutcome, StepOutcomes};
 pub use reason::{FileChange, PlanReason};
 use summary::PlanSummary;
@@ -34,6 +36,7 @@ use crate::stored::encode_steps;
 pub enum RetryError {
     /// Every step keeps its result.
     NothingToRun,
+    CannotMark(MarkError),
     NoSuchStep {
         path: String,
     },
@@ -51,6 +54,7 @@ const MAY_HAVE_RUN: &str = "cancelled while running, and must not run twice";
 pub struct RetryPlanner<'a> {
     graph: &'a Graph,
     selection: RetrySelection,
+    marks: MarkedSteps,
     outcomes: StepOutcomes,
     changes: Option<GraphChanges>,
     /// The run whose results a new run reuses.
@@ -81,6 +85,7 @@ pub struct RetryPlan {
     rerun: RerunSet,
     /// By path; items that ended identically and keep their results share one record.
     steps: BTreeMap<Arc<str>, Vec<u8>>,
+    marks: MarkedSteps,
     reused_count: u64,
     source: Option<RunId>,
     /// The paths that the user selected.
@@ -136,7 +141,7 @@ impl<'a> RetryPlanner<'a> {
     pub fn new(graph: &'a Graph, selection: RetrySelection) -> Self {
         let none = BTreeSet::new();
         let outcomes = StepOutcomes::new(graph, selection.named().unwrap_or(&none));
-        RetryPlanner { graph, selection, outcomes, changes: None, source: None }
+        RetryPlanner { graph, selection, marks: MarkedSteps::default(), outcomes, changes: None, source: None }
     }
 
     /// Plans the next generation of a run, in which changed steps run besides the selected ones.
@@ -158,6 +163,12 @@ impl<'a> RetryPlanner<'a> {
         RetryPlanner { source: Some(source), ..planner }
     }
 
+    /// Imports these steps as succeeded, and runs their dependents.
+    pub fn marking(mut self, marks: MarkedSteps) -> Self {
+        marks.paths().for_each(|path| self.outcomes.look_for(path));
+        RetryPlanner { marks, ..self }
+    }
+
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.outcomes.push(entry);
     }
@@ -177,21 +188,24 @@ impl<'a> RetryPlanner<'a> {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
         let rerun =
-            plan::rerun_set(self.graph, &self.selection, &self.outcomes, self.changes.as_ref());
+            plan::rerun_set(self.graph, &self.selection, &self.marks, &self.outcomes, self.changes.as_ref());
         let is_empty = rerun.is_none();
         if is_empty && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
         }
         let mut rerun = RerunSet { changes: self.changes, ..rerun.unwrap_or_default() };
         rerun.items = rerun.paths.iter().flat_map(|path| enclosing_items(path)).collect();
-        for path in
-            self.outcomes.executed_non_idempotent().filter(|path| !self.selection.covers(path))
+        for path in self.marks.paths() {
+            rerun.check_mark(path, &self.outcomes).map_err(RetryError::CannotMark)?;
+        }
+        let is_chosen = |path: &str| self.selection.covers(path) || self.marks.contains(path);
+        for path in self.outcomes.executed_non_idempotent().filter(|path| !is_chosen(path))
         {
             rerun.protect(path)?;
         }
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
-        let (source, selection) = (self.source, self.selection);
-        Ok(RetryPlan { rerun, source, selection, is_empty, outdated, ..RetryPlan::default() })
+        let (source, selection, marks) = (self.source, self.selection, self.marks);
+        Ok(RetryPlan { rerun, source, selection, marks, is_empty, outdated, ..RetryPlan::default() })
     }
 }
 
@@ -217,6 +231,20 @@ fn enclosing_items(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
 }
 
 impl RerunSet {
+    fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
+        let path = step.to_owned();
+        let has_failed = !matches!(outcomes.get(step), StepOutcome::Succeeded | StepOutcome::Skipped);
+        if !has_failed && !outcomes.was_marked(step) {
+            return Err(MarkError::NotFailed { path });
+        }
+        // The path might then stand for another item.
+        let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(step);
+        if self.follows_selection(marks::parent(step)) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
+            return Err(MarkError::InRestartedFrame { path });
+        }
+        Ok(())
+    }
+
     /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
     /// from scratch, because the step may then stand for another item.
     fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
@@ -304,6 +332,11 @@ impl RetryPlan {
             entry => entry,
         };
         unfold(entry, &mut |entry| match entry {
+            RunLogEntry::Node(node) if self.marks.contains(&node.path) => {
+                self.summary.push_marked(&node.path);
+                self.steps.insert(node.path.clone(), encode(self.marks.apply(node)));
+                Ok(())
+            }
             RunLogEntry::Node(node) => {
                 self.summary.push(&node, &self.rerun, self.selection.covers(&node.path));
                 self.import(node)
@@ -370,7 +403,8 @@ impl RetryPlan {
         let is_cache_hit =
             node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
         // A new run needs an approval of its own.
-        let is_approved = self.source.is_none() && node.approval.is_some();
+        let is_marked = node.outputs.iter().any(|(key, _)| OutputKind::SuccessMark.matches(key));
+        let is_approved = self.source.is_none() && (node.approval.is_some() || is_marked);
         if node.attempts.is_empty()
             && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || is_approved))
         {

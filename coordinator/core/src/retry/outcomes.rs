@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, SuccessMark};
 
 /// The end of one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(super) struct StepOutcomes {
     frames: BTreeMap<String, BTreeSet<Box<str>>>,
     /// Selected paths that have not appeared yet.
     unmatched: BTreeSet<String>,
+    /// Selected steps that were marked as succeeded before.
+    marked: BTreeSet<Arc<str>>,
     /// The steps that must not run twice, by path with `*` for the numbers of frames.
     non_idempotent: BTreeSet<String>,
     /// The paths at which these may have run.
@@ -55,6 +57,16 @@ impl StepOutcomes {
         };
         paths.iter().for_each(|path| outcomes.mark_frames(path));
         outcomes
+    }
+
+    pub fn look_for(&mut self, path: &str) {
+        self.unmatched.insert(path.to_owned());
+        self.mark_frames(path);
+    }
+
+    /// Only for a path that was looked for.
+    pub fn was_marked(&self, path: &str) -> bool {
+        self.marked.contains(path)
     }
 
     pub fn add_non_idempotent(&mut self, paths: &BTreeSet<String>) {
@@ -89,7 +101,9 @@ impl StepOutcomes {
     }
 
     fn push_node(&mut self, node: &NodeRecord) {
-        self.unmatched.remove(&*node.path);
+        if self.unmatched.remove(&*node.path) && SuccessMark::find(&node.outputs).is_some() {
+            self.marked.insert(node.path.clone());
+        }
         let is_non_idempotent = !self.non_idempotent.is_empty()
             && !node.attempts.is_empty()
             && self.non_idempotent.contains(&wildcard_path(&node.path));

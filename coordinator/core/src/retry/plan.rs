@@ -7,6 +7,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::retry::RetrySelection;
 
+use super::marks::MarkedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::{GraphChanges, RerunSet};
 use crate::rules::failure_causes;
@@ -31,16 +32,19 @@ struct RerunSearch<'a> {
 pub(super) fn rerun_set(
     graph: &Graph,
     selection: &RetrySelection,
+    marks: &MarkedSteps,
     outcomes: &StepOutcomes,
     changes: Option<&GraphChanges>,
 ) -> Option<RerunSet> {
-    let (causes, selected) = match selection {
+    let (causes, mut selected) = match selection {
         RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
         RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
         RetrySelection::Named(paths) => {
             (Causes::Cancelled, paths.iter().map(String::as_str).collect())
         }
     };
+    // The result of a marked step changes, as if it ran again.
+    selected.extend(marks.paths().map(String::as_str));
     let mut search = RerunSearch { graph, outcomes, selected, changes, rerun: RerunSet::default() };
     search.search_frame(SectionNo(0), &[], causes).then_some(search.rerun)
 }

@@ -45,6 +45,7 @@ struct Instances {
     /// Failures that stay as they are.
     failed: u64,
     skipped: u64,
+    marked: u64,
     rerun: u64,
     /// Why the first of them runs again.
     reason: Option<PlanReason>,
@@ -78,6 +79,10 @@ impl PlanSummary {
         instances.reason.get_or_insert(reason);
     }
 
+    pub fn push_marked(&mut self, path: &str) {
+        self.steps.entry(wildcard_path(path)).or_default().marked += 1;
+    }
+
     pub fn push_reused(&mut self, path: &str, count: u64) {
         self.steps.entry(wildcard_path(path)).or_default().reused += count;
     }
@@ -88,7 +93,8 @@ impl PlanSummary {
         let (reused, rerun) = (instances.reused, instances.rerun.saturating_add_signed(growth));
         let changed = [changes.reasons_for(path), instances.changed_inputs].concat();
         let because = |reason| vec![reason];
-        let (action, reasons) = match (rerun > 0, reused + instances.failed > 0) {
+        let (action, mut reasons) = match (rerun > 0, reused + instances.failed > 0) {
+            (false, _) if instances.marked > 0 => (TaskAction::Reuse, Vec::new()),
             (false, true) if !changed.is_empty() => {
                 (TaskAction::Reuse, because(PlanReason::NotIdempotent(changed)))
             }
@@ -108,6 +114,7 @@ impl PlanSummary {
             }
             (false, false) => (TaskAction::Run, because(PlanReason::NotReached)),
         };
+        reasons.extend((instances.marked > 0).then_some(PlanReason::MarkedSucceeded));
         TaskPlan { path: path.to_owned(), action, reused, rerun, reasons }
     }
 

@@ -165,7 +165,8 @@ impl State {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
         let lease_deadlines =
             workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
-        lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
+        let lease_deadlines = lease_deadlines.chain(self.scheduler.pools.next_release());
+lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.

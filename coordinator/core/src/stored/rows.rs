@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
+use dagmar_common::pool::PoolId;
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
 
@@ -12,6 +13,7 @@ use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
+use crate::placement::pools::{PoolUsage, Pools};
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::ArchivedRunSummary;
 use crate::state::composite::{
@@ -279,7 +281,10 @@ fields!(RecordedOutcome { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
 fields!(ExecutionGuarantees { exclusive, at_most_once });
-fields!(Scheduler { classes, candidates, is_unfinished, mutexes, recheck_at });
+fields!(Scheduler { classes, candidates, is_unfinished, pools, recheck_at });
+fields!(Pools { sizes, usage, are_external });
+fields!(PoolUsage { leases, lost_until, was_resized });
+fields!(PoolId { name, is_mutex });
 
 impl Pack for StagedPayload {
     fn pack(&self, writer: &mut Writer<'_>) {
@@ -488,7 +493,7 @@ impl Pack for SchedulingClass {
         self.cursor.pack(writer);
         self.reserved.pack(writer);
         self.is_isolated.pack(writer);
-        self.mutex.pack(writer);
+        self.pool.pack(writer);
         self.placement.pack(writer);
     }
 
@@ -501,7 +506,7 @@ impl Pack for SchedulingClass {
         class.cursor = Pack::unpack(reader)?;
         class.reserved = Pack::unpack(reader)?;
         class.is_isolated = Pack::unpack(reader)?;
-        class.mutex = Pack::unpack(reader)?;
+        class.pool = Pack::unpack(reader)?;
         class.placement = Pack::unpack(reader)?;
         Ok(class)
     }

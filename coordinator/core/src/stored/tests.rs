@@ -51,6 +51,7 @@ fn batch_with_all_commands() -> CommandBatch {
         Command::Restored { cluster: ClusterId(8) },
         Command::PutSchedule { name: "nightly".into(), definition: Some(vec![1, 2, 3]) },
         Command::RevokeMember { member: "anna@laptop".into(), until: WallTime(-7) },
+        Command::SetPool { name: "warehouse".into(), size: Some(4) },
         Command::TestOnly,
     ]);
     CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
@@ -114,7 +115,8 @@ fn worker_commands() -> Vec<Command> {
         binary_version: "0.1.0".into(),
         protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
-    };
+enforces_pools: false,
+};
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
     let reacquire = vec![Fence(5), Fence(8)];

@@ -29,6 +29,7 @@ pub enum StepKind {
         cpu_millis: u32,
         guarantees: ExecutionGuarantees,
         mutex: Option<String>,
+        pool: Option<String>,
         placement: Placement,
         /// The name of a value that the task declares.
         returns: Option<String>,
@@ -86,6 +87,7 @@ pub fn task(name: &str) -> Step {
             cpu_millis,
             guarantees,
             mutex,
+            pool: None,
             placement,
             returns,
             arguments: None,
@@ -224,6 +226,13 @@ impl Step {
     pub fn exclusive(mut self) -> Self {
         if let StepKind::Task { guarantees, .. } = &mut self.kind {
             guarantees.exclusive = true;
+        }
+        self
+    }
+
+    pub fn pool(mut self, name: &str) -> Self {
+        if let StepKind::Task { pool, .. } = &mut self.kind {
+            *pool = Some(name.to_owned());
         }
         self
     }
@@ -380,6 +389,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             cpu_millis,
             guarantees,
             mutex,
+            pool,
             placement,
             returns,
             arguments,
@@ -393,6 +403,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 resources: Resources { cpu_millis: *cpu_millis },
                 guarantees: *guarantees,
                 mutex: mutex.clone(),
+pool: pool.clone(),
                 placement: placement.clone(),
                 returns: returns.iter().map(|name| Return::named(name)).collect(),
                 ..Task::default()

@@ -18,7 +18,7 @@ mod lost_after;
 mod maps;
 mod memory;
 mod model;
-mod mutexes;
+mod pools;
 mod placement;
 mod random;
 mod reacquire;

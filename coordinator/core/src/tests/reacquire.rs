@@ -20,7 +20,7 @@ fn with_lost_worker() -> Harness {
     harness
 }
 
-fn lose_worker(harness: &mut Harness, session: u64) {
+pub(super) fn lose_worker(harness: &mut Harness, session: u64) {
     let (worker, session) = (WORKER, Session(session));
     harness.apply(vec![Command::WorkerSuspended { worker, session }]);
     harness.time += LOST_AFTER.0;
@@ -30,7 +30,7 @@ fn lose_worker(harness: &mut Harness, session: u64) {
 }
 
 /// Makes the lost worker ready again with these leases running; returns those it is asked to kill.
-fn reconnect(harness: &mut Harness, incarnation: u64, running: &[u64]) -> Vec<Fence> {
+pub(super) fn reconnect(harness: &mut Harness, incarnation: u64, running: &[u64]) -> Vec<Fence> {
     let reacquire = running.iter().copied().map(Fence).collect();
     let (incarnation, session) = (nth_incarnation(incarnation), Session(9));
     harness.apply(vec![Command::WorkerReady { worker: WORKER, incarnation, session, reacquire }]);

@@ -20,7 +20,7 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::{NodeStatus, RunRecord, Submission};
+use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_daemon::host_name;
 use dagmar_storage::references::References;
@@ -57,6 +57,9 @@ pub(crate) fn reproduce(
     match code {
         ReproducedCode::Recorded { runs_non_idempotent } => {
             reproduction.run_non_idempotent = runs_non_idempotent;
+            let steps = recording.run.steps.values();
+            let marked = steps.filter(|node| SuccessMark::find(&node.outputs).is_some());
+            reproduction.marked_steps = marked.map(|node| node.path.to_string()).collect();
         }
         ReproducedCode::Changed { .. } => reproduction.with_changes = true,
     }

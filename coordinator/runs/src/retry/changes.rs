@@ -19,7 +19,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::json_list;
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::compare::{Difference, wildcard_path};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
@@ -193,6 +193,14 @@ impl<'a> StepReview<'a> {
         let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
         let root = step.code_snapshot(self.context, None).or(self.context.snapshot());
         self.add_used_values(step, trace.as_ref());
+        if SuccessMark::find(&step.outputs).is_some() {
+            // No file made its result, and a mark applies only to its own run.
+            if self.scope == InvalidationScope::NewRun {
+                let reason = PlanReason::NotCacheable("was only marked as succeeded".to_owned());
+                self.changed_inputs.insert(step.path.clone(), vec![reason]);
+            }
+            return Ok(());
+        }
         if trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);

@@ -94,7 +94,7 @@ impl NextGeneration {
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
-        let RetryRequest { request, run, selection, source, keep_successful, submitter } = request;
+        let RetryRequest { request, run, selection, mark, source, keep_successful, submitter } = request;
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
         let is_original = matches!(source, RetrySource::Original);
@@ -128,7 +128,9 @@ impl NextGeneration {
         }
         let (changes, findings) =
             changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
-        let steps = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
+        let marks = plan::marked_steps(&graph, mark, &submission)?;
+        let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
+        let steps = plan::build(archive, planner)?;
         if let Some(outdated) = steps.outdated_step().filter(|_| !keep_successful) {
             return Err(plan::outdated_error(&submission.run, outdated));
         }
@@ -173,6 +175,9 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
 /// Runs failed steps again within the current generation, while the other steps continue.
 fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<StartedRun, Error> {
     let run = &request.run;
+    if request.mark.is_some() {
+        return Err(not_ended_error(run).with_detail("steps of a live run cannot be marked"));
+    }
     if matches!(request.source, RetrySource::Current(_)) {
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }

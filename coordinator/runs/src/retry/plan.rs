@@ -5,16 +5,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
+use dagmar_common::graph::Graph;
+use dagmar_daemon::{clock, user};
 use dagmar_common::artifact::Artifact;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::output::OutputId;
 use dagmar_common::record::archive_format::ArchiveDecodeError;
-use dagmar_common::record::retry::TransferredSteps;
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, display};
+use dagmar_common::record::retry::{MarkSucceeded, TransferredSteps};
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission, SuccessMark, display};
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::{
-    OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction,
+MarkError, MarkedSteps,    OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction,
     TaskPlan,
 };
 use dagmar_proto::v1;
@@ -75,6 +77,38 @@ pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPl
         }
     }
     Ok(plan)
+}
+
+/// Marks steps in the name of the submitter of the next generation.
+pub(super) fn marked_steps(
+    graph: &Graph,
+    request: Option<MarkSucceeded>,
+    next: &Submission,
+) -> Result<MarkedSteps, Error> {
+    let Some(request) = request else { return Ok(MarkedSteps::default()) };
+    let user = next.context.submitter.clone().unwrap_or_else(user::submitter).name;
+    let mark = SuccessMark { user, reason: request.reason.clone(), marked_at: clock::wall() };
+    MarkedSteps::new(graph, &request, &mark).map_err(|error| mark_error(&next.run, &error))
+}
+
+fn mark_error(run: &RunId, error: &MarkError) -> Error {
+    let help = match error {
+        MarkError::NoSuchStep { path } => return no_such_step(run, path),
+        MarkError::InvalidReason => "-m 'loaded by hand'".to_owned(),
+        MarkError::NotATask { .. } => "name a task, such as 'MAP[3].STEP' for one inside a map".to_owned(),
+        MarkError::NotFailed { .. } => format!("dagmar show {run}    lists the failed steps"),
+        MarkError::InRestartedFrame { .. } => format!("dagmar retry {run} --dry-run    shows what runs again"),
+        MarkError::MissingOutputs { names, .. } => {
+            names.iter().fold("add".to_owned(), |help, name| format!("{help} -p {name}=VALUE"))
+        }
+        MarkError::UnknownOutput { .. } | MarkError::WrongType { .. } => {
+            "with --mark-succeeded, -p sets the values in the step's `returns`".to_owned()
+        }
+        MarkError::NotInline { .. } => {
+            format!("dagmar retry {run}    after changing the step to return the value")
+        }
+    };
+    Error::new(Code::Usage, error.to_string()).with_help(help)
 }
 
 /// The steps of a plan for a cluster that does not have the run's archives.
@@ -278,6 +312,7 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         format!("dagmar retry {run} --step NAME    reruns a step and its downstream steps");
     match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
+        RetryError::CannotMark(error) => mark_error(run, &error),
         RetryError::NotIdempotent { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
             let (path, outermost) = (format_step_path(&path), format_step_path(outermost));

@@ -45,6 +45,9 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.PeerService/Handshake             ......p
 /dagmar.v1.PeerService/InstallSnapshot       ......p
 /dagmar.v1.PeerService/SendRaftMessages      ......p
+/dagmar.v1.PoolService/ListPools             .vsoa..
+/dagmar.v1.PoolService/RemovePool            ...oa..
+/dagmar.v1.PoolService/SetPool               ...oa..
 /dagmar.v1.RunService/ApproveStep            ..soa..
 /dagmar.v1.RunService/CancelRun              ..soa..
 /dagmar.v1.RunService/CollectGarbage         ...oa..

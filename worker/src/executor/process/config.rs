@@ -38,7 +38,7 @@ pub struct ExecutorConfig {
     /// Whether tasks keep running when this process ends. Tasks of a local run end with it;
     /// exclusive ones then need no deadline, because their coordinator ends too.
     pub on_disconnect: OnDisconnect,
-    /// The directory of mutexes that several workers share. None: the coordinator alone decides who
+    /// The directory of locks that several workers share. None: the coordinator alone decides who
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: GpuOffer,

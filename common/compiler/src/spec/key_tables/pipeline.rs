@@ -38,7 +38,7 @@ pub(crate) const TYPES: &[&str] = &[
 pub(crate) const PLANNED_COMMAND_TYPES: &[&str] = &["container", "torch"];
 
 const PLANNED_STEP_KEYS: &[&str] =
-    &["slots", "context_path", "data_folder", "output_parameters_file", "stream_end_type"];
+    &["context_path", "data_folder", "output_parameters_file", "stream_end_type"];
 
 /// The keys of a step whose type is invalid: only links to other steps are read.
 pub(crate) const UNSUPPORTED_STEP: Keys = STUB;
@@ -132,6 +132,7 @@ pub const PIPELINE: Keys = Keys {
             .guide("guides/caching"),
         key("container", Either(&[Text, Null]), "The default container image of all tasks.")
             .guide("guides/containers"),
+        key("pool", Text, "The default pool of all tasks that have no `mutex`.").guide("guides/pools"),
         key("shell", SHELL, "The default shell of all tasks.").default("`sh`"),
         key(
             "python",
@@ -159,7 +160,6 @@ pub const PIPELINE: Keys = Keys {
     planned: &[
         "catalog",
         "mutex",
-        "slots",
         "priority",
         "requires",
         "resources",
@@ -407,7 +407,14 @@ pub const TASK: Keys = Keys {
             "The name of a lock. Only one step with this name runs at a time, across all runs of \
              a directory or cluster. Implies `exclusive`.",
         )
-        .guide("guides/resources"),
+        .guide("guides/pools"),
+        key(
+            "pool",
+            Text,
+            "The pool in which the step holds a slot while it runs. `dagmar pool set` sets the \
+             number of slots, which all runs of a directory or cluster share.",
+        )
+        .guide("guides/pools"),
         key(
             "python",
             Either(&[Text, Mapping(&PYTHON)]),

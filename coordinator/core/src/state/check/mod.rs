@@ -37,7 +37,25 @@ impl State {
         }
         let leases = self.workers.rows.iter().map(|worker| u64::from(worker.leases)).sum::<u64>();
         holds!(self.workers.leases == leases, "workers have {leases} leases, not as counted");
+        self.check_pools()?;
         self.check_schedule()
+    }
+
+    fn check_pools(&self) -> Result<(), String> {
+        let mut holders: BTreeMap<_, BTreeSet<Fence>> = BTreeMap::new();
+        for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
+            if let Some(pool) = &self.scheduler.classes[lease.class as usize].pool {
+                holders.entry(pool).or_default().insert(fence);
+            }
+        }
+        for (pool, usage) in &self.scheduler.pools.usage {
+            let leases = holders.remove(pool).unwrap_or_default();
+            holds!(usage.leases == leases, "the {pool} is held by {leases:?}, not as recorded");
+            let (used, limit) = (usage.used(), self.scheduler.pools.limit(pool));
+            holds!(used <= limit || usage.was_resized, "{used} of {limit} slots of the {pool}");
+        }
+        holds!(holders.is_empty(), "leases hold no slot: {holders:?}");
+        Ok(())
     }
 
     fn check_runs(&self) -> Result<(), String> {
@@ -183,11 +201,6 @@ impl State {
                 }
             }
         }
-        let mut mutexes: BTreeSet<u64> = BTreeSet::new();
-        for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
-            let mutex = self.scheduler.classes[lease.class as usize].mutex;
-            holds!(mutex == 0 || mutexes.insert(mutex), "{fence} shares its mutex");
-        }
         for (number, class) in (0..).zip(&self.scheduler.classes) {
             let expected = waiting.remove(&number).unwrap_or_default();
             holds!(class.waiting == expected, "class {number} has wrong waiting runs");
@@ -204,7 +217,7 @@ impl State {
 
     /// Finds a worker that could run a trial of the class now.
     fn find_idle_worker(&self, class: u32) -> Option<WorkerNo> {
-        if !self.scheduler.is_mutex_free(class, self.log_time()) {
+        if !self.scheduler.has_slot(class) {
             return None;
         }
         let required = &self.scheduler.classes[class as usize];

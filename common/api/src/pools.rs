@@ -1,0 +1,15 @@
+//! The API for pools.
+
+use dagmar_common::error::Error;
+use dagmar_proto::v1;
+
+/// The pools of a directory or a cluster.
+pub trait PoolService: Send + Sync {
+    /// Defines a pool, or changes its size. Steps that are already running continue.
+    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error>;
+
+    /// The pools that are defined or in use, by name.
+    fn pools(&self) -> Result<Vec<v1::Pool>, Error>;
+
+    fn remove_pool(&self, name: &str) -> Result<(), Error>;
+}

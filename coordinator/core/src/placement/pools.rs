@@ -1,0 +1,127 @@
+//! Pools and mutexes: each lease of a pooled class holds one slot.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::ids::Fence;
+use dagmar_common::pool::PoolId;
+use dagmar_common::time::LogTime;
+
+use super::Scheduler;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pools {
+    /// The pools that are defined, by name.
+    pub sizes: BTreeMap<String, u32>,
+    /// Only pools and mutexes in which a slot is taken.
+    pub usage: BTreeMap<PoolId, PoolUsage>,
+    /// The worker enforces the pools, because other coordinators share them.
+    pub are_external: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PoolUsage {
+    pub leases: BTreeSet<Fence>,
+    /// For each lost exclusive trial, the time by which its process has stopped.
+    pub lost_until: Vec<LogTime>,
+    /// The size has changed since a slot was last taken, so more slots than that may be in use.
+    pub was_resized: bool,
+}
+
+impl PoolUsage {
+    pub fn used(&self) -> u32 {
+        (self.leases.len() + self.lost_until.len()) as u32
+    }
+}
+
+impl Pools {
+    /// None if the pool is not defined.
+    pub fn size(&self, pool: &PoolId) -> Option<u32> {
+        if pool.is_mutex { Some(1) } else { self.sizes.get(&pool.name).copied() }
+    }
+
+    /// The number of slots that the scheduler may hand out.
+    pub fn limit(&self, pool: &PoolId) -> u32 {
+        self.size(pool).unwrap_or(if self.are_external { u32::MAX } else { 0 })
+    }
+
+    pub fn used(&self, pool: &PoolId) -> u32 {
+        self.usage.get(pool).map_or(0, PoolUsage::used)
+    }
+
+    pub fn free_slots(&self, pool: &PoolId) -> u32 {
+        self.limit(pool).saturating_sub(self.used(pool))
+    }
+
+    /// When the next slot of a lost trial becomes free.
+    pub fn next_release(&self) -> Option<LogTime> {
+        self.usage.values().flat_map(|usage| &usage.lost_until).min().copied()
+    }
+}
+
+impl Scheduler {
+    /// True if the class has no pool, or its pool has a free slot.
+    pub fn has_slot(&self, class: u32) -> bool {
+        let pool = self.classes[class as usize].pool.as_ref();
+        pool.is_none_or(|pool| self.pools.free_slots(pool) > 0)
+    }
+
+    pub fn take_slot(&mut self, class: u32, fence: Fence) {
+        if let Some(usage) = self.usage_of(class) {
+            usage.leases.insert(fence);
+            usage.was_resized = false;
+        }
+    }
+
+    /// Keeps the slot of a lost exclusive trial until its process has certainly stopped.
+    pub fn keep_slot_until(&mut self, class: u32, until: LogTime) {
+        if self.classes[class as usize].guarantees.exclusive
+            && let Some(usage) = self.usage_of(class)
+        {
+            usage.lost_until.push(until);
+        }
+    }
+
+    pub fn release_slot(&mut self, class: u32, fence: Fence) {
+        let Some(pool) = self.classes[class as usize].pool.clone() else { return };
+        if let Some(usage) = self.pools.usage.get_mut(&pool) {
+            usage.leases.remove(&fence);
+        }
+        self.rescan(&pool);
+    }
+
+    /// Frees the slots of lost trials whose time has passed, and forgets unused pools.
+    pub fn expire_slots(&mut self, now: LogTime) {
+        let mut freed = Vec::new();
+        self.pools.usage.retain(|pool, usage| {
+            let used = usage.used();
+            usage.lost_until.retain(|until| *until > now);
+            freed.extend((usage.used() < used).then(|| pool.clone()));
+            usage.used() > 0
+        });
+        freed.iter().for_each(|pool| self.rescan(pool));
+    }
+
+    /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
+    pub fn set_pool(&mut self, name: String, size: Option<u32>) {
+        let pool = PoolId::pool(&name);
+        match size {
+            Some(size) => self.pools.sizes.insert(name, size),
+            None => self.pools.sizes.remove(&name),
+        };
+        if let Some(usage) = self.pools.usage.get_mut(&pool) {
+            usage.was_resized = true;
+        }
+        self.rescan(&pool);
+    }
+
+    fn usage_of(&mut self, class: u32) -> Option<&mut PoolUsage> {
+        let pool = self.classes[class as usize].pool.clone()?;
+        Some(self.pools.usage.entry(pool).or_default())
+    }
+
+    /// Workers that became free while the pool was full were not compared with its classes.
+    fn rescan(&mut self, pool: &PoolId) {
+        let classes = self.classes.iter_mut().filter(|class| class.pool.as_ref() == Some(pool));
+        classes.for_each(|class| class.needs_full_scan = true);
+    }
+}

@@ -1,0 +1,158 @@
+//! Steps that a user marks as succeeded: the next generation imports them with given outputs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use dagmar_common::error::sanitize;
+use dagmar_common::graph::{Graph, ParameterKind, ParameterKinds, Task};
+use dagmar_common::limits::LARGE_VALUE_BYTES;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::retry::MarkSucceeded;
+use dagmar_common::record::{NodeRecord, NodeStatus, SuccessMark};
+use dagmar_common::step_path::format_step_path;
+use dagmar_common::value::Value;
+use dagmar_common::{data, large_value, parameter};
+
+const REASON_BYTES_MAX: usize = 1 << 10;
+
+/// The marked steps with their outputs, by dot path.
+#[derive(Clone, Debug, Default)]
+pub struct MarkedSteps {
+    steps: BTreeMap<String, Vec<(Arc<str>, Value)>>,
+    reason: Arc<str>,
+}
+
+/// Why steps cannot be marked. Paths are dot paths.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MarkError {
+    InvalidReason,
+    NoSuchStep { path: String },
+    NotATask { path: String },
+    NotFailed { path: String },
+    /// The map, loop or section around the step starts from scratch.
+    InRestartedFrame { path: String },
+    MissingOutputs { path: String, names: Vec<String> },
+    UnknownOutput { name: String },
+    WrongType { name: String, kind: ParameterKind },
+    /// Only a worker can store a file, an object or a large value.
+    NotInline { name: String },
+}
+
+impl MarkedSteps {
+    /// A step with `returns` gets the values that it declares, and any other step gets all.
+    pub fn new(graph: &Graph, request: &MarkSucceeded, mark: &SuccessMark) -> Result<Self, MarkError> {
+        if mark.reason.trim().is_empty() || mark.reason.len() > REASON_BYTES_MAX {
+            return Err(MarkError::InvalidReason);
+        }
+        let (kinds, mut steps) = (ParameterKinds::of(graph), BTreeMap::new());
+        let mut unused: BTreeSet<&String> = request.outputs.keys().collect();
+        for path in &request.steps {
+            let task = task_to_mark(graph, path, request)?;
+            let mut outputs = vec![mark.to_output()];
+            for (name, text) in &request.outputs {
+                let declared = task.returns.iter().find(|it| it.name == *name);
+                let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
+                if declared.is_some() || task.returns.is_empty() && is_valid {
+                    let kind = declared.map_or(ParameterKind::Any, |it| it.declared_type);
+                    outputs.push((OutputKind::Parameter.key(name), parse(name, text, kind, &kinds)?));
+                    unused.remove(name);
+                }
+            }
+            outputs.sort_by(|a, b| a.0.cmp(&b.0));
+            steps.insert(path.clone(), outputs);
+        }
+        match unused.first() {
+            Some(name) => Err(MarkError::UnknownOutput { name: (*name).clone() }),
+            None => Ok(MarkedSteps { steps, reason: mark.to_string().into() }),
+        }
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
+        self.steps.keys()
+    }
+
+    pub(super) fn contains(&self, path: &str) -> bool {
+        self.steps.contains_key(path)
+    }
+
+    /// Replaces the result of a marked step. Its attempts stay, but not the files that they left.
+    pub(super) fn apply(&self, node: NodeRecord) -> NodeRecord {
+        let outputs = self.steps.get(&*node.path).cloned().unwrap_or_default();
+        let (status, reason) = (NodeStatus::Succeeded, self.reason.clone());
+        NodeRecord { status, reason, outputs, exported: Vec::new(), ..node }
+    }
+}
+
+fn task_to_mark<'g>(
+    graph: &'g Graph,
+    step: &str,
+    request: &MarkSucceeded,
+) -> Result<&'g Task, MarkError> {
+    let path = step.to_owned();
+    let Some(task) = graph.task_at(step) else {
+        let exists = graph.resolve_path(step).is_some() || graph.is_map(parent(step));
+        return Err(if exists { MarkError::NotATask { path } } else { MarkError::NoSuchStep { path } });
+    };
+    let declared = task.returns.iter().map(|it| &it.name);
+    let names: Vec<_> = declared.filter(|it| !request.outputs.contains_key(*it)).cloned().collect();
+    if names.is_empty() { Ok(task) } else { Err(MarkError::MissingOutputs { path, names }) }
+}
+
+/// The path of the frame around a step; empty at the top level.
+pub(super) fn parent(path: &str) -> &str {
+    path.rsplit_once('.').map_or("", |(parent, _)| parent)
+}
+
+fn parse(
+    name: &str,
+    text: &str,
+    kind: ParameterKind,
+    kinds: &ParameterKinds,
+) -> Result<Value, MarkError> {
+    let not_inline = || MarkError::NotInline { name: name.to_owned() };
+    if kind.is_data() || text.len() > LARGE_VALUE_BYTES {
+        return Err(not_inline());
+    }
+    let value = match kind {
+        ParameterKind::Any => Some(kinds.parse(name, text)),
+        kind => kind.parse(text),
+    };
+    let value = value.ok_or_else(|| MarkError::WrongType { name: name.to_owned(), kind })?;
+    let has_references = data::references_in(&value).next().is_some()
+        || !large_value::references_in(&value).is_empty();
+    if has_references { Err(not_inline()) } else { Ok(value) }
+}
+
+impl fmt::Display for MarkError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cannot = |path: &str| format!("cannot mark {} as succeeded", sanitize(&format_step_path(path)));
+        match self {
+            Self::InvalidReason => {
+                write!(f, "marking a step requires a reason of at most {REASON_BYTES_MAX} bytes")
+            }
+            Self::NoSuchStep { path } => write!(f, "{}: there is no such step", cannot(path)),
+            Self::NotATask { path } => write!(f, "{}: it is not a task", cannot(path)),
+            Self::NotFailed { path } => {
+                write!(f, "{}: it has neither failed nor been cancelled", cannot(path))
+            }
+            Self::InRestartedFrame { path } => {
+                write!(f, "{}: its enclosing step would restart", cannot(path))
+            }
+            Self::MissingOutputs { path, names } => {
+                write!(f, "{}: no value for `{}`", cannot(path), names.join("`, `"))
+            }
+            Self::UnknownOutput { name } => {
+                write!(f, "no marked step returns `{}`", sanitize(name))
+            }
+            Self::WrongType { name, kind } => {
+                write!(f, "the output `{name}` must be of type {}", kind.as_str())
+            }
+            Self::NotInline { name } => write!(
+                f,
+                "the output `{name}` cannot be set: it is a file, a directory, an object or larger than {} KiB",
+                LARGE_VALUE_BYTES >> 10
+            ),
+        }
+    }
+}
