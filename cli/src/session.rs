@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, PoolService, RunService, ScheduleService, StepFilter, WorkerRegistry};
+use dagmar_api::{
+    NoticeLevel, Notices, PoolService, RunService, ScheduleService, StepFilter, WorkerRegistry,
+};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};

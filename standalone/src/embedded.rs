@@ -11,6 +11,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
+use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::background::run_sinks::RunSinks;
@@ -30,7 +31,6 @@ use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
 use dagmar_worker::task::python::shared_library_dir;
-use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_worker::{pool_locks, resources};
 use dagmar_worker_core::WorkerIdentity;
 
@@ -362,8 +362,8 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         local_session: None,
         lost_after: None,
         unhealthy_reason: None,
-enforces_pools: true,
-}
+        enforces_pools: true,
+    }
 }
 
 impl WorkerTransport for InProcessWorker {

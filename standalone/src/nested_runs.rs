@@ -2,9 +2,9 @@
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph;
-use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_common::pool::PoolId;
-use dagmar_worker::{pool_locks, parent_processes};
+use dagmar_worker::task::variables::ON_CLUSTER;
+use dagmar_worker::{parent_processes, pool_locks};
 
 use crate::Project;
 

@@ -94,8 +94,8 @@ impl Worker {
             local_session: None,
             lost_after: Some(lost_after),
             unhealthy_reason: None,
-enforces_pools: false,
-}
+            enforces_pools: false,
+        }
     }
 
     /// Starts a new incarnation. Its number is durable before the first message.

@@ -9,8 +9,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy};
-use dagmar_supervisor::locks::{pool_size, slot_file};
 pub use dagmar_supervisor::locks::size_file;
+use dagmar_supervisor::locks::{pool_size, slot_file};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 

@@ -24,6 +24,7 @@ mod ls;
 mod metrics;
 mod pause;
 pub mod pipeline_help;
+mod pool;
 #[cfg(test)]
 mod reference;
 mod reproduce;
@@ -32,7 +33,6 @@ mod retry;
 mod rm;
 mod run;
 mod schedule;
-mod pool;
 mod send;
 mod shell;
 mod show;

@@ -118,10 +118,12 @@ fn mark(
         return Ok(None);
     };
     let steps = arguments.mark_succeeded.iter().map(|step| parse_step_path(step));
-    let mut mark = MarkSucceeded { steps: steps.collect::<Result<_, _>>()?, reason, ..Default::default() };
+    let mut mark =
+        MarkSucceeded { steps: steps.collect::<Result<_, _>>()?, reason, ..Default::default() };
     parameters.clear();
     for argument in &arguments.parameters.param {
-        let usage = |problem| Error::new(Code::Usage, format!("-p {}: {problem}", sanitize(argument)));
+        let usage =
+            |problem| Error::new(Code::Usage, format!("-p {}: {problem}", sanitize(argument)));
         let (name, text) = argument.split_once('=').ok_or_else(|| usage("expected name=value"))?;
         if mark.outputs.insert(name.to_owned(), text.to_owned()).is_some() {
             return Err(usage("the output is given twice"));

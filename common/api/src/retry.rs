@@ -35,7 +35,15 @@ impl RetryRequest {
     /// A retry with the recorded pipeline and code.
     pub fn recorded(run: RunId, request: RequestId, selection: RetrySelection) -> Self {
         let source = RetrySource::Recorded;
-        RetryRequest { request, run, selection, mark: None, source, keep_successful: false, submitter: None }
+        RetryRequest {
+            request,
+            run,
+            selection,
+            mark: None,
+            source,
+            keep_successful: false,
+            submitter: None,
+        }
     }
 }
 

@@ -40,7 +40,7 @@ pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
 pub use condition::{Condition, FinalizerKind};
 pub use description::StepDescription;
 pub use invariants::{
-    POOL_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
+    NodeViolation, POOL_NAME_RULE, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
     check_step_name, is_env_name, is_image, is_pool_name,
 };
 pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};

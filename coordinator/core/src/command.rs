@@ -273,7 +273,7 @@ impl Command {
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::RevokeMember { member, .. } => member.len(),
-Command::SetPool { name, .. } => name.len(),
+                Command::SetPool { name, .. } => name.len(),
                 Command::PutSchedule { name, definition } => {
                     name.len() + definition.as_ref().map_or(0, Vec::len)
                 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_api::RunLogEntries;
-use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{Fence, WorkerId};
 use dagmar_common::lease::LogRange;
+use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogQuery, LogStream, LogText};
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
 use dagmar_daemon::panics::isolated;

@@ -8,10 +8,10 @@ use dagmar_api::{
     ApprovalRequest, ReproduceRequest, ReproducedCode, ResultReuse, RetryRequest, RetrySource,
     RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
-use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
+use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::watch::{LogQuery, WatchDetail};
 use dagmar_common::record::{RunLogEntry, Submission};
@@ -394,8 +394,15 @@ impl run_service_server::RunService for RunGrpc {
             let selection = RetrySelection::new(steps, request.all_failed);
             let mark = request.mark_succeeded.map(parse_mark).transpose()?;
             let submitter = Some(submitter);
-            let retry =
-                RetryRequest { request: id, run, selection, mark, source, keep_successful, submitter };
+            let retry = RetryRequest {
+                request: id,
+                run,
+                selection,
+                mark,
+                source,
+                keep_successful,
+                submitter,
+            };
             if request.dry_run {
                 return Ok(v1::RetryRunResponse {
                     plan: Some(runs.plan_retry(retry)?),

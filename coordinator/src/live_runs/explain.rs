@@ -348,8 +348,16 @@ mod tests {
 
     #[track_caller]
     fn check(reason: WaitReason, expected: &str, details: &[&str]) {
-        let holders =
-            LockHolders { of_pool: &|_| Some(PoolOccupancy { size: Some(1), used: 1, holders: vec!["other-run/load".to_owned()] }), of_paths: &|_| None };
+        let holders = LockHolders {
+            of_pool: &|_| {
+                Some(PoolOccupancy {
+                    size: Some(1),
+                    used: 1,
+                    holders: vec!["other-run/load".to_owned()],
+                })
+            },
+            of_paths: &|_| None,
+        };
         let now = LogTime(5_000_000);
         let rendered = &render_reasons(Some("fit"), vec![reason], now, Liveness::Live, holders)[0];
         assert_eq!((rendered.message.as_str(), &*rendered.path), (expected, "fit"));

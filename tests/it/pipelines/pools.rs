@@ -52,7 +52,8 @@ fn a_pool_limits_all_runs_of_a_directory_and_can_shrink() {
 
 #[test]
 fn an_undefined_pool_only_warns_in_a_directory() {
-    let project = TestProject::with("pool: db\nsteps: {a: {command: 'true'}, b: {command: 'true'}}");
+    let project =
+        TestProject::with("pool: db\nsteps: {a: {command: 'true'}, b: {command: 'true'}}");
     let run = succeeded(project.dagmar(&["run"]));
     assert_eq!(run.err.matches("dagmar pool set db SIZE").count(), 1, "{run:?}");
     assert!(project.dagmar(&["pool", "rm", "db"]).err.contains("pool db not found"));

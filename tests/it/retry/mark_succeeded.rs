@@ -61,7 +61,9 @@ steps:
 "#,
     );
     expect(project.dagmar(&["run", "--run-id", "r"]), 1, "");
-    let mark = |step| project.dagmar(&["retry", "r", "--mark-succeeded", step, "-p", "score=7", "-m", "x"]);
+    let mark = |step| {
+        project.dagmar(&["retry", "r", "--mark-succeeded", step, "-p", "score=7", "-m", "x"])
+    };
     expect(mark("each"), 2, "it is not a task");
     expect(mark("each[1].fit"), 0, "");
     assert_eq!(project.read("scores"), "[0,7,2]\n");

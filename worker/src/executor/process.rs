@@ -15,11 +15,11 @@ use std::time::Instant;
 
 pub(super) use adopt::restore_running;
 pub use config::ExecutorConfig;
-use dagmar_common::pool::PoolId;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::limits::LOG_BYTES_MAX;
+use dagmar_common::pool::PoolId;
 use dagmar_common::scope::Scope;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{BootTime, Span};

@@ -14,7 +14,11 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
     let mutex = step.get("mutex").and_then(|field| read_pool_name(field, "mutex", report));
     if let (Some(mutex), Some(pool)) = (step.get("mutex"), step.get("pool")) {
         report
-            .error(DiagnosticCode::SynonymousKeys, pool.key.span, "`pool` cannot be combined with `mutex`")
+            .error(
+                DiagnosticCode::SynonymousKeys,
+                pool.key.span,
+                "`pool` cannot be combined with `mutex`",
+            )
             .note(mutex.key.span, "is a pool with one slot")
             .help("remove one of them");
     }
@@ -49,7 +53,11 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
     task
 }
 
-pub(super) fn read_pool_name(field: Field<'_>, key: &str, report: &mut Report<'_>) -> Option<String> {
+pub(super) fn read_pool_name(
+    field: Field<'_>,
+    key: &str,
+    report: &mut Report<'_>,
+) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_pool_name(name.value) {
         let message = format!("invalid {key} name `{}`", sanitize(name.value));

@@ -154,7 +154,10 @@ fn mutex_names_are_validated() {
     }
     check_task("pool: warehouse", &[]);
     check_task("pool: []", &["2:25 E0104 `pool` must be a string, found a list"]);
-    check_task("pool: a, mutex: b", &["2:19 E0124 `pool` cannot be combined with `mutex` (remove one of them)"]);
+    check_task(
+        "pool: a, mutex: b",
+        &["2:19 E0124 `pool` cannot be combined with `mutex` (remove one of them)"],
+    );
     check_task("mutex: []", &["2:26 E0104 `mutex` must be a string, found a list"]);
 }
 

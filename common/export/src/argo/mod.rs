@@ -45,7 +45,12 @@ impl Exporter for ArgoSettings {
     /// All finalizers share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
-            (task.environment.container.clone(), task.mutex.clone(), task.pool.clone(), self.override_for(task))
+            (
+                task.environment.container.clone(),
+                task.mutex.clone(),
+                task.pool.clone(),
+                self.override_for(task),
+            )
         };
         let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
         let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);

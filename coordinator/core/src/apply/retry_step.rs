@@ -62,6 +62,7 @@ impl State {
         let entries = run.records_of(self, target);
         entries.iter().for_each(|entry| planner.push(entry));
         let mut plan = planner.finish().map_err(|reason| match reason {
+            RetryError::CannotMark(error) => error.to_string(),
             RetryError::NoSuchStep { .. } => "step not found in this run".to_owned(),
             RetryError::NothingToRun => "no step would run again".to_owned(),
             RetryError::NotIdempotent { path } => {

@@ -171,8 +171,7 @@ impl State {
             self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
         // Another trial may have taken its slot in the pool by now.
         let has_slot = self.leases.get(fence).is_some_and(|it| self.scheduler.has_slot(it.class));
-        let may_share =
-            class.is_some_and(|class| has_slot && self.is_compatible(row, class));
+        let may_share = class.is_some_and(|class| has_slot && self.is_compatible(row, class));
         let has_cpus =
             row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.

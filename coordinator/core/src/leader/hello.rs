@@ -209,6 +209,6 @@ fn hello_command(hello: &Hello) -> Command {
         local_session: None,
         lost_after: hello.lost_after,
         unhealthy_reason: hello.unhealthy_reason,
-enforces_pools: false,
-})
+        enforces_pools: false,
+    })
 }

@@ -105,7 +105,7 @@ impl SchedulingClass {
     /// lease can wait only for CPUs, and for tasks in a pool, whose slot would be idle meanwhile.
     pub fn prefetch_limit(&self, cpu_millis: u32, ruleset: &Ruleset) -> u32 {
         let needs_more = !self.placement.amounts.is_empty() || self.pool.is_some();
-if self.is_isolated || !self.guarantees.is_none() || needs_more {
+        if self.is_isolated || !self.guarantees.is_none() || needs_more {
             return 0;
         }
         let Some(mean) = self.mean_duration else { return 0 };

@@ -63,10 +63,11 @@ impl Scheduler {
 
     fn intern_class(&mut self, new_class: SchedulingClass) -> u32 {
         let is_same_class = |class: &SchedulingClass| {
-            let key = |class: &SchedulingClass| {
-                (class.resources, class.guarantees, class.is_isolated)
-            };
-            key(class) == key(&new_class) && class.placement == new_class.placement && class.pool == new_class.pool
+            let key =
+                |class: &SchedulingClass| (class.resources, class.guarantees, class.is_isolated);
+            key(class) == key(&new_class)
+                && class.placement == new_class.placement
+                && class.pool == new_class.pool
         };
         let existing = self.classes.iter().position(is_same_class);
         let index = existing.unwrap_or_else(|| {
@@ -84,7 +85,7 @@ impl Scheduler {
             (base.is_isolated, base.mean_duration, base.needs_full_scan) =
                 (class.is_isolated, class.mean_duration, class.needs_full_scan);
             (base.cursor, base.reserved) = (class.cursor, class.reserved);
-base.pool = class.pool.clone();
+            base.pool = class.pool.clone();
             base.placement = class.placement.clone();
             base
         };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
-use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::pool::{PoolId, PoolOccupancy};
+use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
@@ -269,7 +269,8 @@ fn add_node_reasons(
             let Some(lease) = state.leases.live(Fence(node.fence)) else { return };
             let has_started = running.contains(Fence(node.fence));
             let pool = state.scheduler.classes[lease.class as usize].pool.clone();
-            if let Some(pool) = pool.filter(|_| !has_started && state.scheduler.pools.are_external) {
+            if let Some(pool) = pool.filter(|_| !has_started && state.scheduler.pools.are_external)
+            {
                 return reasons.push(WaitReason::Pool { pool, attempt, occupancy: None });
             }
             let worker = state.workers.get(lease.worker);

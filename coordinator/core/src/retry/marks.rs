@@ -27,21 +27,43 @@ pub struct MarkedSteps {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MarkError {
     InvalidReason,
-    NoSuchStep { path: String },
-    NotATask { path: String },
-    NotFailed { path: String },
+    NoSuchStep {
+        path: String,
+    },
+    NotATask {
+        path: String,
+    },
+    NotFailed {
+        path: String,
+    },
     /// The map, loop or section around the step starts from scratch.
-    InRestartedFrame { path: String },
-    MissingOutputs { path: String, names: Vec<String> },
-    UnknownOutput { name: String },
-    WrongType { name: String, kind: ParameterKind },
+    InRestartedFrame {
+        path: String,
+    },
+    MissingOutputs {
+        path: String,
+        names: Vec<String>,
+    },
+    UnknownOutput {
+        name: String,
+    },
+    WrongType {
+        name: String,
+        kind: ParameterKind,
+    },
     /// Only a worker can store a file, an object or a large value.
-    NotInline { name: String },
+    NotInline {
+        name: String,
+    },
 }
 
 impl MarkedSteps {
     /// A step with `returns` gets the values that it declares, and any other step gets all.
-    pub fn new(graph: &Graph, request: &MarkSucceeded, mark: &SuccessMark) -> Result<Self, MarkError> {
+    pub fn new(
+        graph: &Graph,
+        request: &MarkSucceeded,
+        mark: &SuccessMark,
+    ) -> Result<Self, MarkError> {
         if mark.reason.trim().is_empty() || mark.reason.len() > REASON_BYTES_MAX {
             return Err(MarkError::InvalidReason);
         }
@@ -55,7 +77,8 @@ impl MarkedSteps {
                 let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
                 if declared.is_some() || task.returns.is_empty() && is_valid {
                     let kind = declared.map_or(ParameterKind::Any, |it| it.declared_type);
-                    outputs.push((OutputKind::Parameter.key(name), parse(name, text, kind, &kinds)?));
+                    outputs
+                        .push((OutputKind::Parameter.key(name), parse(name, text, kind, &kinds)?));
                     unused.remove(name);
                 }
             }
@@ -92,7 +115,11 @@ fn task_to_mark<'g>(
     let path = step.to_owned();
     let Some(task) = graph.task_at(step) else {
         let exists = graph.resolve_path(step).is_some() || graph.is_map(parent(step));
-        return Err(if exists { MarkError::NotATask { path } } else { MarkError::NoSuchStep { path } });
+        return Err(if exists {
+            MarkError::NotATask { path }
+        } else {
+            MarkError::NoSuchStep { path }
+        });
     };
     let declared = task.returns.iter().map(|it| &it.name);
     let names: Vec<_> = declared.filter(|it| !request.outputs.contains_key(*it)).cloned().collect();
@@ -126,7 +153,8 @@ fn parse(
 
 impl fmt::Display for MarkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cannot = |path: &str| format!("cannot mark {} as succeeded", sanitize(&format_step_path(path)));
+        let cannot =
+            |path: &str| format!("cannot mark {} as succeeded", sanitize(&format_step_path(path)));
         match self {
             Self::InvalidReason => {
                 write!(f, "marking a step requires a reason of at most {REASON_BYTES_MAX} bytes")

@@ -141,7 +141,14 @@ impl<'a> RetryPlanner<'a> {
     pub fn new(graph: &'a Graph, selection: RetrySelection) -> Self {
         let none = BTreeSet::new();
         let outcomes = StepOutcomes::new(graph, selection.named().unwrap_or(&none));
-        RetryPlanner { graph, selection, marks: MarkedSteps::default(), outcomes, changes: None, source: None }
+        RetryPlanner {
+            graph,
+            selection,
+            marks: MarkedSteps::default(),
+            outcomes,
+            changes: None,
+            source: None,
+        }
     }
 
     /// Plans the next generation of a run, in which changed steps run besides the selected ones.
@@ -187,8 +194,13 @@ impl<'a> RetryPlanner<'a> {
         if let Some(path) = self.selection.named().into_iter().flatten().find(is_removed) {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
-        let rerun =
-            plan::rerun_set(self.graph, &self.selection, &self.marks, &self.outcomes, self.changes.as_ref());
+        let rerun = plan::rerun_set(
+            self.graph,
+            &self.selection,
+            &self.marks,
+            &self.outcomes,
+            self.changes.as_ref(),
+        );
         let is_empty = rerun.is_none();
         if is_empty && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
@@ -199,13 +211,20 @@ impl<'a> RetryPlanner<'a> {
             rerun.check_mark(path, &self.outcomes).map_err(RetryError::CannotMark)?;
         }
         let is_chosen = |path: &str| self.selection.covers(path) || self.marks.contains(path);
-        for path in self.outcomes.executed_non_idempotent().filter(|path| !is_chosen(path))
-        {
+        for path in self.outcomes.executed_non_idempotent().filter(|path| !is_chosen(path)) {
             rerun.protect(path)?;
         }
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
         let (source, selection, marks) = (self.source, self.selection, self.marks);
-        Ok(RetryPlan { rerun, source, selection, marks, is_empty, outdated, ..RetryPlan::default() })
+        Ok(RetryPlan {
+            rerun,
+            source,
+            selection,
+            marks,
+            is_empty,
+            outdated,
+            ..RetryPlan::default()
+        })
     }
 }
 
@@ -233,13 +252,16 @@ fn enclosing_items(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
 impl RerunSet {
     fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
         let path = step.to_owned();
-        let has_failed = !matches!(outcomes.get(step), StepOutcome::Succeeded | StepOutcome::Skipped);
+        let has_failed =
+            !matches!(outcomes.get(step), StepOutcome::Succeeded | StepOutcome::Skipped);
         if !has_failed && !outcomes.was_marked(step) {
             return Err(MarkError::NotFailed { path });
         }
         // The path might then stand for another item.
         let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(step);
-        if self.follows_selection(marks::parent(step)) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
+        if self.follows_selection(marks::parent(step))
+            || self.changes.as_ref().is_some_and(is_in_changed_frame)
+        {
             return Err(MarkError::InRestartedFrame { path });
         }
         Ok(())

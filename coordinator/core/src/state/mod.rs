@@ -166,7 +166,7 @@ impl State {
         let lease_deadlines =
             workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
         let lease_deadlines = lease_deadlines.chain(self.scheduler.pools.next_release());
-lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
+        lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.

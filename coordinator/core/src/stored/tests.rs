@@ -115,8 +115,8 @@ fn worker_commands() -> Vec<Command> {
         binary_version: "0.1.0".into(),
         protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
-enforces_pools: false,
-};
+        enforces_pools: false,
+    };
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
     let reacquire = vec![Fence(5), Fence(8)];

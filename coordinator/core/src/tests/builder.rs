@@ -403,7 +403,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 resources: Resources { cpu_millis: *cpu_millis },
                 guarantees: *guarantees,
                 mutex: mutex.clone(),
-pool: pool.clone(),
+                pool: pool.clone(),
                 placement: placement.clone(),
                 returns: returns.iter().map(|name| Return::named(name)).collect(),
                 ..Task::default()

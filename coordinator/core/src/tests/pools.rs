@@ -35,8 +35,7 @@ fn a_mutex_serializes_trials_across_runs() {
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "c", "d"], "the others take no cpu");
-    let expected =
-        waits_for(PoolId::mutex("db"), Some(1), &["run-1/a"]);
+    let expected = waits_for(PoolId::mutex("db"), Some(1), &["run-1/a"]);
     assert_eq!(harness.wait_reasons(second, Some("e"))[0], expected);
     harness.succeed("a", &[]);
     harness.succeed("e", &[]);

@@ -63,7 +63,7 @@ pub(super) fn collect(
             recorded_graph.task_at(&node.path).filter(|_| graph.may_contain(&node.path))
         });
         let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some())
-|| reproduction.marked_steps.iter().any(|marked| **marked == *node.path);
+            || reproduction.marked_steps.iter().any(|marked| **marked == *node.path);
         let Some(mut step) = result_of(node).filter(|_| may_replay) else { continue };
         let frames =
             node.path.match_indices('.').filter_map(|(end, _)| labels.get(&node.path[..end]));

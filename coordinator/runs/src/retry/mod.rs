@@ -94,7 +94,8 @@ impl NextGeneration {
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
-        let RetryRequest { request, run, selection, mark, source, keep_successful, submitter } = request;
+        let RetryRequest { request, run, selection, mark, source, keep_successful, submitter } =
+            request;
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
         let is_original = matches!(source, RetrySource::Original);

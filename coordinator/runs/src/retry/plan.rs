@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
-use dagmar_common::graph::Graph;
-use dagmar_daemon::{clock, user};
 use dagmar_common::artifact::Artifact;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::output::OutputId;
 use dagmar_common::record::archive_format::ArchiveDecodeError;
@@ -16,9 +15,10 @@ use dagmar_common::record::retry::{MarkSucceeded, TransferredSteps};
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission, SuccessMark, display};
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::{
-MarkError, MarkedSteps,    OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner, StoredResult, TaskAction,
-    TaskPlan,
+    MarkError, MarkedSteps, OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner,
+    StoredResult, TaskAction, TaskPlan,
 };
+use dagmar_daemon::{clock, user};
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
@@ -95,9 +95,13 @@ fn mark_error(run: &RunId, error: &MarkError) -> Error {
     let help = match error {
         MarkError::NoSuchStep { path } => return no_such_step(run, path),
         MarkError::InvalidReason => "-m 'loaded by hand'".to_owned(),
-        MarkError::NotATask { .. } => "name a task, such as 'MAP[3].STEP' for one inside a map".to_owned(),
+        MarkError::NotATask { .. } => {
+            "name a task, such as 'MAP[3].STEP' for one inside a map".to_owned()
+        }
         MarkError::NotFailed { .. } => format!("dagmar show {run}    lists the failed steps"),
-        MarkError::InRestartedFrame { .. } => format!("dagmar retry {run} --dry-run    shows what runs again"),
+        MarkError::InRestartedFrame { .. } => {
+            format!("dagmar retry {run} --dry-run    shows what runs again")
+        }
         MarkError::MissingOutputs { names, .. } => {
             names.iter().fold("add".to_owned(), |help, name| format!("{help} -p {name}=VALUE"))
         }
