@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, PipelineService, RunService, StepFilter, WorkerRegistry};
+use dagmar_api::{NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
@@ -36,6 +36,7 @@ pub struct Session {
     /// The runs that the command operates on: a cluster's, or the project directory's.
     pub service: Arc<dyn RunService>,
     pub workers: Arc<dyn WorkerRegistry>,
+    pub pools: Arc<dyn PoolService>,
     pub ui: Arc<dyn UiBackend>,
     pub project: Project,
     pub directory: StandaloneBackend,
@@ -119,6 +120,7 @@ impl Session {
         Ok(Session {
             service: directory.service(),
             workers: Arc::new(directory.clone()),
+            pools: Arc::new(directory.clone()),
             ui: Arc::new(directory.clone()),
             project,
             directory,
@@ -173,9 +175,9 @@ impl Session {
     fn with_services(
         &self,
         service: Arc<dyn RunService>,
-        others: Arc<impl WorkerRegistry + UiBackend + 'static>,
+        others: Arc<impl WorkerRegistry + PoolService + UiBackend + 'static>,
     ) -> Self {
-        Session { service, workers: others.clone(), ui: others, pipelines: None, ..self.clone() }
+        Session { service, workers: others.clone(), pools: others.clone(), ui: others, pipelines: None, ..self.clone() }
     }
 
     /// The deployed pipelines of the cluster. `action` names what needs them, for the error.

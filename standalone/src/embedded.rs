@@ -13,6 +13,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
+use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
@@ -32,7 +33,7 @@ use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
 use dagmar_worker::task::python::shared_library_dir;
-use dagmar_worker::{mutexes, resources};
+use dagmar_worker::{pool_locks, resources};
 use dagmar_worker_core::WorkerIdentity;
 
 use super::corruption;
@@ -391,6 +392,7 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         local_session: None,
         lost_after: None,
         unhealthy_reason: None,
+        enforces_pools: true,
     }
 }
 
@@ -498,8 +500,8 @@ impl LogReader for WorkerLogs {
         Ok(live.map(|live| LiveOutput { records: live.texts, next: live.next }))
     }
 
-    fn mutex_holder(&self, mutex: &str) -> Option<String> {
-        mutexes::holder(&self.mutexes, mutex)
+    fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {
+        Some(pool_locks::occupancy(&self.mutexes, pool))
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {

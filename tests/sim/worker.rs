@@ -94,6 +94,7 @@ impl Worker {
             local_session: None,
             lost_after: Some(lost_after),
             unhealthy_reason: None,
+            enforces_pools: false,
         }
     }
 

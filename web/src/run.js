@@ -195,15 +195,14 @@ function RunDetails({ runId, run }) {
 // The events that started a run, in the words of `dagmar show`.
 function Trigger({ context = {} }) {
   const { deployment = {}, scheduledTime } = context;
-  const { trigger, upstreamRuns = [], object, backfill, idempotencyKey } = deployment;
+  const { trigger, upstreamRuns = [], object, backfill, parent, idempotencyKey } = deployment;
   const user = (context.firstSubmitter ?? context.submitter)?.name;
-  const isChild = trigger === "TRIGGER_KIND_PARENT";
-  const relation = isChild ? "a step of" : "success of";
+  const link = (id) => html`<a href=${routeUrl("run", id)}>${id}</a>`;
   const events = [
     scheduledTime && `schedule at ${formatDateTime(parseTime(scheduledTime))}`,
     trigger === "TRIGGER_KIND_MANUAL" && `started by ${user}`,
-    isChild && upstreamRuns.length === 0 && "a step of another run",
-    ...upstreamRuns.map((id) => html`${relation} <a href=${routeUrl("run", id)}>${id}</a>`),
+    parent && html`a step of ${link(parent.runId)}`,
+    ...upstreamRuns.map((id) => html`success of ${link(id)}`),
     object && `new object ${object}`,
     backfill && `backfill ${backfill}`,
     idempotencyKey && `idempotency key ${idempotencyKey}`,

@@ -27,6 +27,7 @@ mod metrics;
 mod pause;
 mod pipeline;
 pub mod pipeline_help;
+mod pool;
 #[cfg(test)]
 mod reference;
 mod reproduce;
@@ -156,6 +157,8 @@ pub enum Command {
 
     /// Run pipelines on a schedule on this machine
     Schedule(schedule::ScheduleArguments),
+    /// Limit how many steps run at once, across all runs
+    Pool(pool::PoolArguments),
 
     /// Start a development cluster on this machine
     Dev(dev::DevArguments),
@@ -255,6 +258,7 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
         Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
         Command::Import(arguments) => import::execute(session, arguments, on),
+        Command::Pool(arguments) => pool::execute(session, &arguments.action),
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
@@ -303,6 +307,7 @@ impl Command {
                 CommandScope::Either
             }
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
+            Pool(_) => CommandScope::Either,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)

@@ -20,6 +20,7 @@ pub mod metrics;
 pub mod pipeline_help;
 pub mod pipelines;
 pub mod plan;
+pub mod pools;
 pub mod progress;
 pub mod queue;
 pub mod reproduction;

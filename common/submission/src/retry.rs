@@ -56,6 +56,7 @@ impl SubmissionBuilder<'_> {
             request,
             run: record.run_id.clone(),
             selection: options.selection.clone(),
+            mark: None,
             source: self.retry_source(record, recorded, options)?,
             keep_successful: options.keep_successful,
             submitter: None,
@@ -70,6 +71,11 @@ impl SubmissionBuilder<'_> {
     ) -> Result<RetrySource, RetryRequestError> {
         let (run, context) = (&record.run_id, &record.context);
         let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
+        if options.use_latest && has_overrides {
+            return Err(Error::new(Code::Usage, "--latest uses the parameters of the deployment")
+                .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
+                .into());
+        }
         if options.use_latest {
             return Ok(RetrySource::Latest(None));
         }

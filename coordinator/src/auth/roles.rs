@@ -81,6 +81,9 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.PipelineService/RollBackPipeline", Roles(SUBMITTERS)),
     ("/dagmar.v1.PipelineService/StartPipeline", Roles(SUBMITTERS)),
     ("/dagmar.v1.PipelineService/UpdateBackfill", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PoolService/SetPool", Roles(OPERATORS)),
+    ("/dagmar.v1.PoolService/ListPools", Roles(VIEWERS)),
+    ("/dagmar.v1.PoolService/RemovePool", Roles(OPERATORS)),
     ("/dagmar.v1.WorkerAdminService/ListWorkers", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/GetQueue", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/DrainWorker", Roles(OPERATORS)),
@@ -124,13 +127,14 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 11] = [
+const LEADER_ONLY: [&str; 12] = [
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.PipelineService/",
     // Output goes to every coordinator.
     "/dagmar.v1.WorkerService/Lease",
     "/dagmar.v1.WorkerAdminService/",
+    "/dagmar.v1.PoolService/",
     "/dagmar.v1.AccessService/",
     "/dagmar.v1.ClusterService/GetStatus",
     "/dagmar.v1.ClusterService/TransferLeadership",

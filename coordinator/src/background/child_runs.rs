@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::truncate_reason;
 use dagmar_coordinator_core::command::{Command, NodeDecision};
@@ -102,7 +102,7 @@ impl ChildLauncher {
             Some(None) => return Ok(false),
             Some(Some(starter)) => match isolate(|| starter.start_child(*child)) {
                 Ok(Ok(_)) => return Ok(true),
-                Ok(Err(error)) if is_transient(&error) => {
+                Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");
                     return Ok(false);
                 }
@@ -115,8 +115,4 @@ impl ChildLauncher {
         let reply = self.driver.propose(Command::Decided { run, node, ticket, decision })?;
         Ok(reply != Reply::Dropped)
     }
-}
-
-fn is_transient(error: &Error) -> bool {
-    matches!(error.code, Code::Unreachable | Code::Busy | Code::Storage | Code::Interrupted)
 }

@@ -46,6 +46,7 @@ use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::pipelines::PipelineGrpc;
+use crate::grpc::pools::PoolGrpc;
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
@@ -198,6 +199,7 @@ fn run_daemon(
         wake,
         launch_errors: Default::default(),
     });
+    child_starter.get_or_init(|| pipelines.clone());
     let _launcher = Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
         .map_err(|error| spawn_error(&error))?;
     let revocations =
@@ -212,6 +214,7 @@ fn run_daemon(
         .add_service(RunGrpc::diagram_server(runs.clone()))
         .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
+        .add_service(PoolGrpc::server(live.clone()))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)

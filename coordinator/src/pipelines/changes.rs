@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, PipelineSettings, Task};
+use dagmar_common::graph::{EdgeKind, Graph, NodeKind, PipelineSettings, Task, Wait};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::parameter;
 use dagmar_common::record::Submission;
@@ -101,6 +101,7 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
 #[derive(PartialEq)]
 struct StepDefinition<'a> {
     task: Option<&'a Task>,
+    wait: Option<&'a Wait>,
     when: Option<Option<&'a str>>,
     predecessors: BTreeSet<(EdgeKind, &'a str)>,
 }
@@ -116,7 +117,7 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
             }
         }
         for (node, predecessors) in section.nodes().zip(predecessors) {
-            let (path, mut task) = (format!("{prefix}{}", section.name(node)), None);
+            let (path, mut task, mut wait) = (format!("{prefix}{}", section.name(node)), None, None);
             match section.kind(node) {
                 NodeKind::Success | NodeKind::Fail => continue,
                 NodeKind::Task(number) => task = Some(graph.task(number)),
@@ -132,10 +133,11 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                         .filter(|_| composite.branches().is_empty());
                     open.extend(named.chain(bodies.map(|body| (body, format!("{path}.")))));
                 }
-                _ => {}
+                NodeKind::Wait(number) => wait = Some(graph.wait(number)),
+                NodeKind::Stub => {}
             }
             let when = graph.condition(number, node).map(|condition| condition.when.as_deref());
-            steps.insert(path, StepDefinition { task, when, predecessors });
+            steps.insert(path, StepDefinition { task, wait, when, predecessors });
         }
     }
     steps

@@ -21,6 +21,7 @@ use dagmar_proto::v1;
 
 use super::{Pipelines, changes, lookup, optional_request_id, refusal_error, start, template};
 use crate::grpc::submit_yaml;
+use crate::live_runs::explain::undefined_pool_message;
 
 const DESCRIPTION_CHARS_MAX: usize = 500;
 
@@ -56,6 +57,8 @@ impl Pipelines {
         let mut version = describe_version(&new);
         let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
         warnings.extend(self.undeployed(&activation)?);
+        let pools = self.driver.read(move |state| state.undefined_pools(&graph))?;
+        warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
         let summary = if is_changed && request.dry_run {
             let mut draft = pipeline.as_deref().cloned().unwrap_or_default();
             draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
@@ -153,7 +156,7 @@ impl Pipelines {
             version: NewVersion::Deployed(PipelineVersion::default()),
             description: graph.description.chars().take(DESCRIPTION_CHARS_MAX).collect(),
             settings: graph.settings.clone(),
-            children: Vec::new(),
+            children: graph.child_pipelines(),
             next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
         };
         let (name, checked) = (name.to_owned(), activation.clone());

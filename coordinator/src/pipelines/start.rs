@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::context::{RunDeployment, Submitter, TriggerKind};
+use dagmar_api::new_request_id;
+use dagmar_common::context::{RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
@@ -16,6 +17,7 @@ use dagmar_daemon::clock;
 use dagmar_proto::v1;
 
 use super::{Pipelines, optional_request_id, template};
+use crate::background::child_runs::{ChildRequest, ChildStarter};
 
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
@@ -73,7 +75,7 @@ impl Pipelines {
 
     /// The submission of a run of the current version. `sources` has the values of
     /// `deployment.arguments`, and `partition` is the default for the pipeline's partition.
-    pub(super) fn instantiate(
+    fn instantiate(
         &self,
         mut deployment: RunDeployment,
         request: RequestId,
@@ -124,6 +126,27 @@ impl Pipelines {
     }
 }
 
+impl ChildStarter for Pipelines {
+    fn start_child(&self, request: ChildRequest) -> Result<RunId, Error> {
+        let ChildRequest { pipeline, parameters, partition, parent, submitter } = request;
+        let given = || parameters.iter().map(|(name, value)| (name.to_string(), value));
+        let values = given().map(|(name, value)| (name, value.to_json())).collect();
+        let deployment = RunDeployment {
+            pipeline,
+            trigger: TriggerKind::Parent.into(),
+            // Only the names matter here, and a value may be larger than a context.
+            arguments: given().map(|(name, value)| (name, sanitize(&value.unquoted()))).collect(),
+            parent: Some(parent),
+            ..RunDeployment::default()
+        };
+        let sources = ParameterSources { values: Some(&values), ..ParameterSources::default() };
+        let partition = partition.as_ref().map(|partition| partition.key.as_str());
+        let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
+        submission.context.submitter = submitter;
+        Ok(self.runs.submit(submission.into())?.run)
+    }
+}
+
 /// A run id is never used twice, so deriving it from the key makes the key idempotent for good.
 fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Error> {
     let key = &request.idempotency_key;
@@ -148,7 +171,7 @@ fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Err
 
 fn describe(
     run: &RunId,
-    context: &dagmar_common::context::RunContext,
+    context: &RunContext,
 ) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),

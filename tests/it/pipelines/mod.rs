@@ -12,6 +12,7 @@ pub mod maps;
 pub mod mutexes;
 pub mod partitions;
 pub mod path_locks;
+pub mod pools;
 pub mod python_values;
 pub mod resident_release;
 pub mod unreachable_steps;

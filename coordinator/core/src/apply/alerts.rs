@@ -78,6 +78,9 @@ impl State {
             _ => false,
         };
         let Some(limit) = run.alert_settings().and_then(|it| it.deadline) else { return };
+        // A copy of an old run, as `run --from` makes it, is not late from its start.
+        let is_triggered = deployment.is_some_and(|it| it.ticket.is_some());
+        let scheduled = scheduled.filter(|time| is_triggered || time.plus(limit) > run.submitted);
         let deadline = scheduled.unwrap_or(run.submitted).plus(limit);
         if !has_watch_ended || deadline > entry.wall {
             self.alerts.watch(Watched::Run(number), deadline);

@@ -55,6 +55,9 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.PipelineService/RollBackPipeline  ..soa..
 /dagmar.v1.PipelineService/StartPipeline     ..soa..
 /dagmar.v1.PipelineService/UpdateBackfill    ..soa..
+/dagmar.v1.PoolService/ListPools             .vsoa..
+/dagmar.v1.PoolService/RemovePool            ...oa..
+/dagmar.v1.PoolService/SetPool               ...oa..
 /dagmar.v1.RunService/ApproveStep            ..soa..
 /dagmar.v1.RunService/CancelRun              ..soa..
 /dagmar.v1.RunService/CollectGarbage         ...oa..
