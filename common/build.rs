@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "context",
         prost_build::Config::new()
             .btree_map(["."])
+            .enum_attribute(".dagmar.v1.TriggerKind", "#[derive(bincode::Encode, bincode::Decode)]")
             .extern_path(".dagmar.v1.CodeIdentity", "crate::record::CodeIdentity")
             .extern_path(".dagmar.v1.Digest", "crate::ids::Digest")
             .extern_path(".google.protobuf.Timestamp", "crate::time::WallTime"),

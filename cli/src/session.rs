@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry};
+use dagmar_api::{
+    NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry,
+};
 use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
@@ -177,7 +179,14 @@ impl Session {
         service: Arc<dyn RunService>,
         others: Arc<impl WorkerRegistry + PoolService + UiBackend + 'static>,
     ) -> Self {
-        Session { service, workers: others.clone(), pools: others.clone(), ui: others, pipelines: None, ..self.clone() }
+        Session {
+            service,
+            workers: others.clone(),
+            pools: others.clone(),
+            ui: others,
+            pipelines: None,
+            ..self.clone()
+        }
     }
 
     /// The deployed pipelines of the cluster. `action` names what needs them, for the error.

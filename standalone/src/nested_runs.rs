@@ -3,8 +3,8 @@
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, NodeKind, Wait};
 use dagmar_common::ids::SectionNo;
-use dagmar_common::record::Submission;
 use dagmar_common::pool::PoolId;
+use dagmar_common::record::Submission;
 use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_worker::{parent_processes, pool_locks};
 

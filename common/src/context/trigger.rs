@@ -30,11 +30,13 @@ impl RunContext {
         let user = self.owner().map(|user| format!(" by {}", user.name)).unwrap_or_default();
         match deployment.trigger() {
             TriggerKind::Manual => events.push(format!("started{user}")),
-            TriggerKind::Parent if runs.is_empty() => events.push("a step of another run".into()),
-            TriggerKind::Parent => events.push(format!("a step of {runs}")),
             _ if runs.is_empty() => {}
             _ => events.push(format!("success of {runs}")),
         }
+        let parent = deployment.parent.iter();
+        events.extend(parent.map(|it| {
+            format!("step {} of {}", crate::step_path::format_step_path(&it.step), it.run_id)
+        }));
         events.extend(deployment.object.iter().map(|url| format!("new object {url}")));
         events.extend(deployment.backfill.map(|id| format!("backfill {id}")));
         events
@@ -52,6 +54,7 @@ impl RunContext {
                 "upstream_runs": it.upstream_runs,
                 "object": it.object,
                 "backfill": it.backfill,
+                "parent_run": it.parent.as_ref().map(|parent| &parent.run_id),
                 "idempotency_key": it.idempotency_key,
                 "user": self.owner().map(|user| &user.name),
             })

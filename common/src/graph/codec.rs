@@ -203,17 +203,6 @@ pub fn decode_result(graph: &[u8]) -> Result<Option<Value>, DecodeError> {
     message.json.map(result_from_wire).transpose()
 }
 
-/// Decodes only the settings of a graph.
-pub fn decode_settings(graph: &[u8]) -> Result<super::PipelineSettings, DecodeError> {
-    #[derive(prost::Message)]
-    struct GraphSettings {
-        #[prost(message, optional, tag = "14")]
-        settings: Option<wire::PipelineSettings>,
-    }
-    let message = GraphSettings::decode(graph).map_err(|error| malformed(&error.to_string()))?;
-    message.settings.map_or_else(|| Ok(Default::default()), super::PipelineSettings::from_wire)
-}
-
 pub(super) fn result_from_wire(json: String) -> Result<Value, DecodeError> {
     if json.len() > crate::limits::RESULT_BYTES_MAX {
         return Err(malformed("the result is too large"));

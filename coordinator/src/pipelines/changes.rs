@@ -117,7 +117,8 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
             }
         }
         for (node, predecessors) in section.nodes().zip(predecessors) {
-            let (path, mut task, mut wait) = (format!("{prefix}{}", section.name(node)), None, None);
+            let (path, mut task, mut wait) =
+                (format!("{prefix}{}", section.name(node)), None, None);
             match section.kind(node) {
                 NodeKind::Success | NodeKind::Fail => continue,
                 NodeKind::Task(number) => task = Some(graph.task(number)),

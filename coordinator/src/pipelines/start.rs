@@ -169,10 +169,7 @@ fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Err
     check_run_id(&run).map(Some)
 }
 
-fn describe(
-    run: &RunId,
-    context: &RunContext,
-) -> v1::StartPipelineResponse {
+fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),
         version: context.deployment.as_ref().map_or(0, |it| it.version),

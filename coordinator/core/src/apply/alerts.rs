@@ -268,7 +268,8 @@ impl RunRow {
     }
 
     fn final_summary(&self) -> RunSummary {
-        let first_submitted_at = self.context.fields.first_submit_time;
+        let context = &self.context.fields;
+        let (deployment, partition) = (context.deployment.as_ref(), context.partition.as_ref());
         RunSummary {
             run_id: self.id.clone(),
             tag: truncated(&self.tag),
@@ -283,9 +284,12 @@ impl RunRow {
                 None => String::new(),
             },
             submitted_at: self.submitted,
-            first_submitted_at: first_submitted_at.filter(|_| self.generation > 0),
+            first_submitted_at: context.first_submit_time.filter(|_| self.generation > 0),
             ended_at: self.ended,
             counts: self.counts,
+            partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
+            version: deployment.map_or(0, |it| it.version),
+            trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
         }
     }
 }

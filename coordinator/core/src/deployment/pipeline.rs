@@ -119,8 +119,7 @@ pub struct UnassignedSuccess {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DueRun {
     pub ticket: u64,
-    /// A [`TriggerKind`].
-    pub trigger: i32,
+    pub trigger: TriggerKind,
     pub partition: Option<PartitionNo>,
     pub met: MetConditions,
     pub backfill: Option<u64>,
@@ -228,7 +227,7 @@ impl DeployedPipeline {
         if let Some((trigger, met)) = fired {
             *last_ticket += 1;
             let partition = partition.filter(|_| self.settings.partition.is_some());
-            let (ticket, trigger) = (*last_ticket, trigger.into());
+            let ticket = *last_ticket;
             self.due.push_back(DueRun { ticket, trigger, partition, met, backfill: None });
         }
     }
@@ -311,7 +310,7 @@ impl DeployedPipeline {
                 *last_ticket += 1;
                 self.due.push_back(DueRun {
                     ticket: *last_ticket,
-                    trigger: TriggerKind::Backfill.into(),
+                    trigger: TriggerKind::Backfill,
                     partition: Some(partition),
                     met: MetConditions::default(),
                     backfill: Some(backfill.id),

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::context::{RunDeployment, TriggerKind};
+use dagmar_common::context::RunDeployment;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
 use dagmar_common::ids::{Digest, RunId};
@@ -185,7 +185,7 @@ impl Launch {
         context.deployment = Some(RunDeployment {
             pipeline: self.name.to_string(),
             version: self.version,
-            trigger: TriggerKind::try_from(trigger).unwrap_or_default().into(),
+            trigger: trigger.into(),
             upstream_runs: met.successes.values().map(RunId::to_string).collect(),
             object: met.object,
             backfill,

@@ -27,8 +27,8 @@ use crate::command::{
     SubmitRun, WorkerHello,
 };
 use crate::deployment::{
-    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch, ObjectWatch,
-    PipelineChange, PipelineVersion, ScheduleTick,
+    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
+    ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
 };
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
@@ -167,7 +167,12 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         }),
         PipelineChange::Assign { success: 7, partition },
         PipelineChange::Abandon { ticket: 8 },
-        PipelineChange::Objects(ObjectBatch { url: "s3://b/".into(), period: None, objects: Vec::new(), since: WALL }),
+        PipelineChange::Objects(ObjectBatch {
+            url: "s3://b/".into(),
+            period: None,
+            objects: Vec::new(),
+            since: WALL,
+        }),
     ];
     for filter in [BackfillFilter::All, BackfillFilter::Missing, BackfillFilter::Failed] {
         let plan = BackfillPlan {

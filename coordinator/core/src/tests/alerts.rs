@@ -47,6 +47,7 @@ fn change(harness: &mut Harness, change: PipelineChange) {
 /// Deploys a pipeline whose schedule then has its time at the start.
 fn deploy_and_tick(harness: &mut Harness, settings: PipelineSettings, missed: Option<MissedTimes>) {
     let activation = Activation {
+        objects: None,
         request: RequestId(1_000),
         replaces: None,
         version: NewVersion::Deployed(Default::default()),

@@ -217,8 +217,17 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, disk, snapshots, archiver, evaluator, alerts, child_runs, transport, .. } =
-            &mut self.parts;
+        let DriverParts {
+            member,
+            disk,
+            snapshots,
+            archiver,
+            evaluator,
+            alerts,
+            child_runs,
+            transport,
+            ..
+        } = &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "writing to the log");
