@@ -20,7 +20,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run", &["run", "wait", "cancel", "pause", "resume", "retry", "approve"]),
     ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
     ("Data", &["catalog", "reproduce", "shell", "export", "import", "send", "rm"]),
-    ("Automate", &["deploy", "pipeline", "backfill", "pool", "schedule"]),
+    ("Automate", &["deploy", "pipeline", "backfill", "schedule", "pool"]),
     ("Cluster", &["dev", "coordinator", "worker", "cluster", "token", "context"]),
     ("Other", &["help", "doctor", "completion", "version"]),
 ];

@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn a_key_is_explained_once_for_each_meaning() {
         assert_eq!(contexts("max_time"), ["Pipeline", "Task", "Branch"]);
-        assert_eq!(contexts("with"), ["Task", "Section, Nested pipeline"]);
+        assert_eq!(contexts("with"), ["Task", "Section, Nested pipeline", "Wait", "Child run"]);
         assert_eq!(contexts("needs"), ["Steps"]);
         assert_eq!(contexts("loop"), ["step type"]);
         assert_eq!(explain("no such key"), []);

@@ -276,6 +276,7 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_FAILURES",
             "DAGMAR_ENVIRONMENT_REPORT",
             "DAGMAR_EDITABLE_ROOT",
+            "DAGMAR_SCHEDULED_TIME",
         ];
         // These are added with the attempt's scratch directory.
         let of_attempt =
