@@ -268,3 +268,5 @@ pub const PIPELINE_NAME_BYTES_MAX: usize = 64;
 pub const PIPELINE_HISTORY_MAX: u32 = 100;
 /// The partitions of one backfill: more than two years of hours.
 pub const BACKFILL_PARTITIONS_MAX: u32 = 20_000;
+/// The idempotency keys that a deployed pipeline remembers.
+pub const IDEMPOTENCY_KEYS_MAX: u32 = 10_000;

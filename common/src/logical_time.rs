@@ -7,6 +7,7 @@ use crate::context::RunContext;
 use crate::error::{Code, Error};
 use crate::graph::{Graph, OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
 use crate::partition::{Calendar, PartitionNo};
+use crate::record::RunRecord;
 use crate::time::WallTime;
 use crate::value::Value;
 
@@ -59,13 +60,30 @@ fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTi
     Ok(schedule.and_then(|schedule| schedule.latest_time(now)).unwrap_or(now))
 }
 
+impl RunRecord {
+    /// The parameters that this run of a deployed pipeline has on top of those of its version: its
+    /// arguments, its object and the key of its partition. `graph` has the name of the last.
+    pub fn own_parameters(&self, graph: &Graph) -> Vec<(Arc<str>, Value)> {
+        let is_own = |name: &str| {
+            self.context.deployment.as_ref().is_some_and(|it| {
+                it.arguments.contains_key(name) || (name == OBJECT_PARAMETER && it.object.is_some())
+            })
+        };
+        let given = self.initial_parameters.iter().filter(|(name, _)| is_own(name)).cloned();
+        let partition = graph.settings.partition.as_ref().zip(self.context.partition.as_ref());
+        let key =
+            partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key)));
+        given.chain(key).collect()
+    }
+}
+
 fn select(
     calendar: &Calendar<'_>,
     key: Option<&Value>,
     time: WallTime,
 ) -> Result<PartitionNo, Error> {
     if let Some(key) = key {
-        return calendar.parse(&key.unquoted());
+        return calendar.parse_exact(&key.unquoted());
     }
     let (number, partitioning) = (calendar.last_complete(time), calendar.partitioning());
     if number < partitioning.first {

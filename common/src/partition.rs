@@ -135,6 +135,22 @@ impl<'a> Calendar<'a> {
         self.check_exists(number)
     }
 
+    /// Like [`Self::parse`], but refuses a local hour that daylight saving skips or repeats.
+    pub fn parse_exact(&self, text: &str) -> Result<PartitionNo, Error> {
+        let number = self.parse(text)?;
+        let is_local_hour = self.partitioning.period == Period::Hour
+            && text.len() > 10
+            && text.parse::<Timestamp>().is_err();
+        let local = text.parse::<DateTime>().ok().filter(|_| is_local_hour);
+        if local.is_some_and(|time| self.zone.to_ambiguous_timestamp(time).is_ambiguous()) {
+            let (name, zone) = (&self.partitioning.name, &self.partitioning.time_zone);
+            let message = format!("daylight saving skips or repeats {} in {zone}", sanitize(text));
+            return Err(Error::new(Code::Usage, message)
+                .with_help(format!("-p {name}={}    names the offset", self.key(number))));
+        }
+        Ok(number)
+    }
+
     /// Reads `FROM..TO`, or one date or time, as the partitions that it touches.
     pub fn parse_range(&self, text: &str) -> Result<RangeInclusive<PartitionNo>, Error> {
         let (from, to) = text.split_once("..").unwrap_or((text, text));
@@ -250,6 +266,15 @@ mod tests {
         let (spring, autumn) = (oslo(Period::Hour, "2026-03-29"), oslo(Period::Hour, "2026-10-25"));
         assert_eq!((spring.len(), autumn.len()), (23, 25));
         assert_eq!(spring[1..3], ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]);
+        let hours = Partitioning {
+            name: "hour".into(),
+            period: Period::Hour,
+            first: PartitionNo(0),
+            time_zone: "Europe/Oslo".into(),
+        };
+        let is_exact = |text| Calendar::new(&hours).unwrap().parse_exact(text).is_ok();
+        assert!(!is_exact("2026-10-25T02:00") && !is_exact("2026-03-29T02"));
+        assert!(is_exact("2026-10-25T03") && is_exact("2026-10-25T02:00:00+01:00"));
         assert_eq!(autumn[2..4], ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]);
         assert_eq!(oslo(Period::Day, "2026-01..2026-12").len(), 365);
     }

@@ -104,9 +104,12 @@ pub struct RunArguments {
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
     session.set_quiet(arguments.verbosity.quiet);
     let has_key = arguments.idempotency_key.is_some();
+    if let Some((name, inherited)) = deployed::of_earlier_run(session, arguments)? {
+        return deployed::execute(session, &name, inherited, arguments);
+    }
     match deployed::name(arguments) {
         Some(name) if has_key || !session.service.shares_working_tree() => {
-            return deployed::execute(session, name, arguments);
+            return deployed::execute(session, name, Default::default(), arguments);
         }
         _ if has_key => {
             let message = "--idempotency-key only applies to a deployed pipeline";

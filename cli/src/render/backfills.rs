@@ -54,7 +54,7 @@ fn options(backfill: &v1::Backfill) -> String {
 
 fn progress(backfill: &v1::Backfill) -> String {
     let v1::Backfill { total, running, succeeded, failed, skipped, .. } = *backfill;
-    let mut parts = vec![format!("{succeeded} of {total} done")];
+    let mut parts = vec![format!("{succeeded} of {} done", total.saturating_sub(skipped))];
     let others = [(running, "running"), (failed, "failed"), (skipped, "skipped")].into_iter();
     parts.extend(others.filter(|(count, _)| *count > 0).map(|(n, word)| format!("{n} {word}")));
     parts.join(", ")

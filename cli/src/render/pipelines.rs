@@ -1,7 +1,7 @@
 //! Deployed pipelines with their versions and partitions.
 
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::display::{describe_references, format_span};
+use dagmar_common::record::display::{describe_references, format_span_short};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_proto::convert::{span, wall_time};
@@ -65,10 +65,16 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
     field("downstream", &[found.downstream.join(", ")]);
     if !pipeline.partition_name.is_empty() {
         let (name, period) = (&pipeline.partition_name, &pipeline.partition_period);
-        field("partition", &[format!("{name}, every {period}")]);
+        field(
+            "partition",
+            &[format!(
+                "{name}, every {period} from {} in {}",
+                pipeline.first_partition, pipeline.partition_time_zone
+            )],
+        );
     }
     field("max runs", pipeline.max_runs.map(|limit| limit.to_string()).as_slice());
-    field("deadline", pipeline.deadline.as_ref().map(|it| format_span(span(it))).as_slice());
+    field("deadline", pipeline.deadline.as_ref().map(|it| format_span_short(span(it))).as_slice());
     field("parameters", &found.parameters.iter().map(assignment).collect::<Vec<_>>());
     field("runs", &[activity(pipeline), found.active_runs.join(", ")]);
     let last = pipeline.last_run.as_ref();

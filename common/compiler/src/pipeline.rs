@@ -251,6 +251,7 @@ impl PipelineSource {
             converted: Some(&self.converted),
             rejects_undeclared: self.rejects_undeclared,
             values: Some(&self.values),
+            is_unattended: self.is_template,
             allows_missing: self.is_graph_only || self.is_template,
         }
     }

@@ -95,12 +95,20 @@ impl SubmissionBuilder<'_> {
             Ok(RetrySource::Original)
         };
         if let Some(RunDeployment { pipeline, version, .. }) = &context.deployment {
-            let reason =
-                format!("{run} belongs to version {version} of the deployed pipeline {pipeline}");
-            let help = format!("dagmar retry {run} --latest    uses the current deployment");
-            let source = use_recorded(reason, help.clone())?;
-            self.notices.info(help);
-            return Ok(source);
+            if has_overrides {
+                let message =
+                    format!("a retry of {run} keeps its deployed code and its parameters");
+                return Err(Error::new(Code::Usage, message)
+                    .with_help(format!("dagmar run --from {run} -p NAME=VALUE    starts a new run"))
+                    .with_help(format!(
+                        "dagmar retry {run} --latest    uses the current deployment"
+                    ))
+                    .into());
+            }
+            self.notices.info(format!(
+                "{run} keeps version {version} of {pipeline}; --latest takes the current one"
+            ));
+            return Ok(RetrySource::Original);
         }
         if let Some(owner) = self.other_user(context)? {
             let help = format!("dagmar run FILE --use-cached {run}    starts your own run");

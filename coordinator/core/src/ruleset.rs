@@ -146,6 +146,7 @@ constants! {
     32 alert_search_records: u32 = 50_000, baseline 50_000;
     /// Whether the leader has a notifier for all runs. Without one, they need no alerts for it.
     33 alerts_operator: bool = false, baseline false;
+    34 idempotency_keys: u32 = limits::IDEMPOTENCY_KEYS_MAX, baseline 10_000;
 }
 
 impl Ruleset {

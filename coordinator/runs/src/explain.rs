@@ -22,7 +22,7 @@ pub fn why(
     if path.is_none() {
         let mut message =
             format!("the run has ended: {}", display::run_status_label(record.status));
-        if !record.reason.is_empty() {
+        if !record.reason.is_empty() && !message.ends_with(&record.reason) {
             message += &format!(", {}", record.reason);
         }
         reasons.push(Explanation::new("", message));

@@ -121,7 +121,20 @@ impl Pipelines {
                 ));
             }
         };
-        self.change(&self.backfill(id)?.pipeline, PipelineChange::UpdateBackfill { id, state })?;
+        let v1::Backfill { pipeline, first, last, .. } = self.backfill(id)?;
+        self.change(&pipeline, PipelineChange::UpdateBackfill { id, state }).map_err(|error| {
+            if error.code != Code::RunEnded {
+                return error;
+            }
+            let command = format!("dagmar backfill {pipeline} {first}..{last}");
+            error
+                .with_help(format!(
+                    "{command} --missing    runs the partitions that it has not reached"
+                ))
+                .with_help(format!(
+                    "{command} --failed    runs those that failed or were cancelled"
+                ))
+        })?;
         self.backfill(id)
     }
 

@@ -24,6 +24,8 @@ use crate::grpc::submit_yaml;
 use crate::live_runs::explain::undefined_pool_message;
 
 const DESCRIPTION_CHARS_MAX: usize = 500;
+/// The times of a new schedule that are checked for partitions without a run.
+const CHECKED_TIMES: usize = 200;
 
 impl Pipelines {
     pub fn deploy(
@@ -55,8 +57,13 @@ impl Pipelines {
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
 
         let mut version = describe_version(&new);
+        let old_project = pipeline.as_ref().map(|it| &it.current_version().project);
+        if let Some(project) = old_project.filter(|it| is_changed && **it != version.project) {
+            warnings.push(format!("the previous version of {name} was deployed from {project}"));
+        }
         let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
         warnings.extend(self.undeployed(&activation)?);
+        warnings.extend(skipped_partitions(&graph.settings)?);
         let pools = self.driver.read(move |state| state.undefined_pools(&graph))?;
         warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
         let summary = if is_changed && request.dry_run {
@@ -176,6 +183,22 @@ impl Pipelines {
     }
 }
 
+/// Warns if a schedule is less frequent than the partitions, since it runs only the last of them.
+fn skipped_partitions(settings: &PipelineSettings) -> Result<Option<String>, Error> {
+    let Some((schedule, calendar)) = settings.cluster_schedule()?.zip(settings.calendar()?) else {
+        return Ok(None);
+    };
+    let times = schedule.times_after(clock::wall()).take(CHECKED_TIMES);
+    let numbers: Vec<_> = times.map(|time| calendar.last_complete(time)).collect();
+    let gap = numbers.windows(2).find(|pair| pair[0].next() < pair[1]);
+    Ok(gap.map(|pair| {
+        let key = calendar.key(pair[0].next());
+        format!(
+            "the schedule runs only the last complete partition, so some get no run, such as {key}"
+        )
+    }))
+}
+
 fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
     let name = if requested.is_empty() { graph.name.clone() } else { requested };
     if is_pipeline_name(&name) {
@@ -278,4 +301,56 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
     };
     start::check_complete(graph, &template.parameters, &is_supplied)
         .map_err(|error| error.with_detail("runs that `on` triggers cannot start without it"))
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::context::RunContext;
+    use dagmar_common::ids::RunId;
+    use dagmar_common::record::CodeIdentity;
+
+    use super::*;
+
+    #[test]
+    fn only_another_repository_needs_replace() {
+        let from = |project: &str, url: &str| Submission {
+            request: RequestId::default(),
+            run: RunId::new("r"),
+            is_id_generated: false,
+            tag: String::new(),
+            graph: Default::default(),
+            parameters: Vec::new(),
+            context: RunContext {
+                project: project.to_owned(),
+                code_identities: vec![CodeIdentity {
+                    identifier: "c0ffee".to_owned(),
+                    url: url.to_owned(),
+                    ..CodeIdentity::default()
+                }],
+                ..RunContext::default()
+            },
+        };
+        let versions = [(0, describe_version(&from("host/a", "https://host/a")))].into();
+        let mut pipeline = DeployedPipeline::default();
+        pipeline.versions = versions;
+        let is_allowed = |new, replaces| check_same_project("p", &pipeline, &new, replaces).is_ok();
+        assert!(is_allowed(from("host/a", "git@host:a"), false));
+        assert!(is_allowed(from("laptop:/copy", ""), false));
+        assert!(!is_allowed(from("host/b", "https://host/b"), false));
+        assert!(is_allowed(from("host/b", "https://host/b"), true));
+    }
+
+    #[test]
+    fn a_schedule_that_skips_partitions_is_reported() {
+        let skips = |every: &str, cron: &str| {
+            let text = format!(
+                "partition: {{p: {{every: {every}, from: 2026-01-01, time_zone: Europe/Oslo}}}}\n\
+                 on: {{schedule: '{cron}'}}\nsteps: {{a: {{type: stub}}}}"
+            );
+            let graph = dagmar_compiler::compile("p.yaml", &text).graph.unwrap();
+            skipped_partitions(&graph.settings).unwrap().is_some()
+        };
+        assert!(skips("hour", "0 2 * * *") && skips("day", "0 2 * * MON-FRI"));
+        assert!(!skips("day", "0 2 * * *") && !skips("hour", "*/30 * * * *"));
+    }
 }

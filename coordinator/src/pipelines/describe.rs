@@ -109,15 +109,29 @@ impl Pipelines {
             objects: triggers.objects.as_ref().map(|it| it.url.clone()).unwrap_or_default(),
             partition_name: partition.map(|it| it.name.clone()).unwrap_or_default(),
             partition_period: partition.map_or("", |it| it.period.as_str()).to_owned(),
+            first_partition: settings
+                .calendar()
+                .ok()
+                .flatten()
+                .map(|it| it.key(it.partitioning().first))
+                .unwrap_or_default(),
+            partition_time_zone: partition.map(|it| it.time_zone.clone()).unwrap_or_default(),
             max_runs: settings.max_runs,
             deadline: settings.deadline.map(duration),
             active_runs: pipeline.active_runs().len() as u32,
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
             last_run: pipeline.last_run.as_ref().map(run),
-            errors: [self.launch_errors().get(name).cloned(), self.objects.error_of(name)]
-                .into_iter()
-                .flatten()
-                .collect(),
+            errors: [
+                self.launch_errors().get(name).cloned(),
+                self.objects.error_of(name),
+                self.destinations
+                    .check_rules(settings)
+                    .err()
+                    .map(|error| format!("alerts are not delivered: {error}")),
+            ]
+            .into_iter()
+            .flatten()
+            .collect(),
         }
     }
 }
@@ -152,19 +166,32 @@ fn numbers(
     (range.start().0..=range.end().0).map(PartitionNo)
 }
 
-/// The latest partitions, and the latest of the others that have a run.
+/// The latest partitions, and the latest of the others that have a run or wait for one.
 fn recent_partitions(pipeline: &DeployedPipeline, calendar: &Calendar<'_>) -> Vec<PartitionNo> {
     let last = calendar.last_complete(clock::wall());
     let first = calendar.partitioning().first.max(PartitionNo(last.0 - RECENT_PARTITIONS + 1));
-    let others = pipeline
-        .partitions
-        .iter()
-        .rev()
-        .filter(|(number, row)| !(first..=last).contains(number) && row.latest.is_some());
+    let others = pipeline.partitions.iter().rev().filter(|(number, row)| {
+        !(first..=last).contains(number)
+            && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
+    });
     let others = others.map(|(number, _)| *number).take(RECENT_PARTITIONS as usize);
     let mut recent: Vec<PartitionNo> = numbers(first..=last).chain(others).collect();
     recent.sort_unstable();
     recent
+}
+
+/// The conditions that a partition without a run waits for. It waits for none if no condition holds
+/// yet, or if the schedule is past it: then only a backfill starts it.
+fn awaited<'a>(
+    pipeline: &'a DeployedPipeline,
+    calendar: &Calendar<'_>,
+    number: PartitionNo,
+) -> Vec<Condition<'a>> {
+    let row = pipeline.partitions.get(&number);
+    let row = row.filter(|row| row.latest.is_none() && row.met != MetConditions::default());
+    let unmet = row.map(|row| row.met.unmet(&pipeline.settings)).unwrap_or_default();
+    let is_past = pipeline.next_time.is_none_or(|next| calendar.last_complete(next) > number);
+    if is_past && unmet.contains(&Condition::Schedule) { Vec::new() } else { unmet }
 }
 
 pub(super) fn partition_status(
@@ -172,10 +199,7 @@ pub(super) fn partition_status(
     calendar: &Calendar<'_>,
     number: PartitionNo,
 ) -> v1::PartitionStatus {
-    let met = pipeline.partitions.get(&number).map(|row| &row.met);
-    let unmet =
-        met.filter(|met| **met != MetConditions::default()).map(|it| it.unmet(&pipeline.settings));
-    let waiting_for: Vec<String> = (unmet.into_iter().flatten())
+    let waiting_for: Vec<String> = (awaited(pipeline, calendar, number).into_iter())
         .map(|condition| match condition {
             Condition::Schedule => "schedule".to_owned(),
             Condition::Success(name) => format!("success of {name}"),

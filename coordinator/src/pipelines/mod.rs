@@ -145,7 +145,6 @@ pub fn refusal_error(refusal: PipelineRefusal) -> Error {
         }
         PipelineRefusal::BackfillEnded(id) => {
             Error::new(Code::RunEnded, format!("backfill {id} has ended"))
-                .with_help("dagmar backfill NAME FROM..TO --missing    runs the rest of its range")
         }
         PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is no longer due"),
     }

@@ -7,7 +7,7 @@ use dagmar_api::new_request_id;
 use dagmar_common::context::{RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
@@ -27,22 +27,20 @@ impl Pipelines {
         request: v1::StartPipelineRequest,
         submitter: Submitter,
     ) -> Result<v1::StartPipelineResponse, Error> {
-        let keyed_run = keyed_run_id(&request)?;
         let v1::StartPipelineRequest { name, parameters, idempotency_key, run_id, tag, .. } =
             request;
         let arguments = BTreeMap::from_iter(parameters);
+        let key = Some(idempotency_key).filter(|key| !key.is_empty());
         // First, because the current version may no longer accept these parameters.
-        if let Some(run) = &keyed_run
-            && let Some(response) = self.find_duplicate(run, &arguments)?
-        {
+        if let Some(response) = self.find_duplicate(&name, key.as_deref(), &arguments)? {
             return Ok(response);
         }
         let texts: Vec<String> =
             arguments.iter().map(|(name, it)| format!("{name}={it}")).collect();
         let deployment = RunDeployment {
-            pipeline: name,
+            pipeline: name.clone(),
             trigger: TriggerKind::Manual.into(),
-            idempotency_key: keyed_run.is_some().then_some(idempotency_key),
+            idempotency_key: key.clone(),
             arguments: arguments.clone(),
             ..RunDeployment::default()
         };
@@ -53,23 +51,25 @@ impl Pipelines {
         if !tag.is_empty() {
             submission.tag = tag;
         }
-        let named_run = (!run_id.is_empty()).then(|| check_run_id(&run_id)).transpose()?;
-        if let Some(run) = keyed_run.clone().or(named_run) {
-            (submission.run, submission.is_id_generated) = (run, false);
+        if !run_id.is_empty() {
+            (submission.run, submission.is_id_generated) = (check_run_id(&run_id)?, false);
         }
         let response = describe(&submission.run, &submission.context);
-        match (self.runs.submit(submission.into()), keyed_run) {
-            (Ok(started), _) => Ok(v1::StartPipelineResponse {
+        let partition = submission.context.partition.as_ref();
+        let open = partition.filter(|it| it.end_time > Some(clock::wall())).map(|it| {
+            format!("{} has not ended yet, so this run may not see all of its data", it.key)
+        });
+        match self.runs.submit(submission.into()) {
+            Ok(started) => Ok(v1::StartPipelineResponse {
                 run_id: started.run.to_string(),
-                warnings: started.warnings,
+                warnings: open.into_iter().chain(started.warnings).collect(),
                 ..response
             }),
-            // A concurrent request has won, or the run has been removed since.
-            (Err(error), Some(run)) if error.code == Code::RunIdTaken => {
-                let removed = v1::StartPipelineResponse { is_duplicate: true, ..response };
-                Ok(self.find_duplicate(&run, &arguments)?.unwrap_or(removed))
+            // A concurrent request with the same key may have won.
+            Err(error) if error.code == Code::RunIdTaken => {
+                self.find_duplicate(&name, key.as_deref(), &arguments)?.ok_or(error)
             }
-            (Err(error), _) => Err(error),
+            Err(error) => Err(error),
         }
     }
 
@@ -109,14 +109,24 @@ impl Pipelines {
 
     fn find_duplicate(
         &self,
-        run: &RunId,
+        name: &str,
+        key: Option<&str>,
         arguments: &BTreeMap<String, String>,
     ) -> Result<Option<v1::StartPipelineResponse>, Error> {
+        let Some(key) = key else { return Ok(None) };
+        if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+            let message =
+                format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
+            return Err(Error::new(Code::Usage, message));
+        }
+        let pipeline = self.find(name)?;
+        let Some(run) = pipeline.run_with_key(key) else { return Ok(None) };
         let context = match self.runs.run_log(run) {
-            Err(error) if error.code == Code::NotFound => return Ok(None),
+            // The run has been removed, and its event must still not start another.
+            Err(error) if error.code == Code::NotFound => RunContext::default(),
             run_log => run_log?.record.context,
         };
-        if context.deployment.as_ref().map(|it| &it.arguments) != Some(arguments) {
+        if context.deployment.as_ref().is_some_and(|it| it.arguments != *arguments) {
             let message = format!("this idempotency key has started {run} with other parameters");
             return Err(
                 Error::new(Code::RequestReused, message).with_help("use one key for each event")
@@ -145,28 +155,6 @@ impl ChildStarter for Pipelines {
         submission.context.submitter = submitter;
         Ok(self.runs.submit(submission.into())?.run)
     }
-}
-
-/// A run id is never used twice, so deriving it from the key makes the key idempotent for good.
-fn keyed_run_id(request: &v1::StartPipelineRequest) -> Result<Option<RunId>, Error> {
-    let key = &request.idempotency_key;
-    if key.is_empty() {
-        return Ok(None);
-    }
-    if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
-        let message =
-            format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
-        return Err(Error::new(Code::Usage, message));
-    }
-    if !request.run_id.is_empty() {
-        return Err(Error::new(
-            Code::Usage,
-            "a request cannot have a run id and an idempotency key",
-        )
-        .with_help("omit the run id, which is derived from the key"));
-    }
-    let run = format!("{}-{:.16}", request.name, Digest::of(key.as_bytes()));
-    check_run_id(&run).map(Some)
 }
 
 fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {

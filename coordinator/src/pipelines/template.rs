@@ -11,7 +11,6 @@ use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::OBJECT_PARAMETER;
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::logical_time;
 use dagmar_common::record::{RunRecord, Submission};
@@ -131,16 +130,7 @@ pub fn latest_for(
     let version = pipeline.current_version();
     let mut submission = load(blobs, version.template, &deployment.pipeline, RequestId::default())?;
     let graph = submission.decode_graph()?;
-    let is_own = |name: &str| {
-        deployment.arguments.contains_key(name)
-            || (name == OBJECT_PARAMETER && deployment.object.is_some())
-    };
-    let mut own: Vec<_> =
-        record.initial_parameters.iter().filter(|(it, _)| is_own(it)).cloned().collect();
-    let partition = graph.settings.partition.as_ref().zip(record.context.partition.as_ref());
-    own.extend(
-        partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key))),
-    );
+    let own = record.own_parameters(&graph);
     let Submission { parameters, context, .. } = &mut submission;
     context.explicit_parameters.extend(own.iter().map(|(name, _)| name.to_string()));
     // Of two values with one name, `bind` keeps the later.

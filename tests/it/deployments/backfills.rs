@@ -23,7 +23,7 @@ fn a_backfill_selects_partitions_and_steps() {
 
     it.cluster.project.write("broken-2026-01-03", "");
     let missing = it.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
-    assert!(missing.out.contains("1 of 3 done, 1 failed, 1 skipped"), "{missing:?}");
+    assert!(missing.out.contains("1 of 2 done, 1 failed, 1 skipped"), "{missing:?}");
     assert_exit(missing, 1, &[&format!("dagmar backfill daily {RANGE} --failed")]);
     let expected =
         ["extract 2026-01-01", "load 2026-01-01", "extract 2026-01-03", "load 2026-01-03"];

@@ -44,12 +44,13 @@ fn versions_keep_their_code_and_parameters() {
     assert_eq!(it.json("pipeline rollback etl")["pipeline"]["version"], 2);
     assert_eq!(it.json("pipeline rollback etl --to 1")["pipeline"]["version"], 1);
     assert_eq!(run("run etl --run-id last"), ["old prod 5"]);
+    assert_eq!(run("run etl -p rows=8 --run-id eight"), ["old prod 8"]);
+    assert_eq!(run("run --from eight -p target=qa"), ["old qa 8"]);
     let shown = it.dagmar("pipeline show etl").out;
     assert!(shown.contains("1 (current)") && shown.contains("target=prod"), "{shown}");
 
     let other = TestProject::with("name: etl\nsteps: {a: {command: echo}}");
-    assert_ne!(other.dagmar(&["deploy", "--on", &it.cluster.address]).code, Some(0));
-    assert_success(other.dagmar(&["deploy", "--replace", "--on", &it.cluster.address]));
+    assert_exit(other.dagmar(&["deploy", "--on", &it.cluster.address]), 0, &["was deployed from"]);
 
     assert_success(it.dagmar("pipeline rm etl"));
     assert_eq!(it.json("pipeline ls"), json!([]));
@@ -69,6 +70,11 @@ fn a_run_starts_by_name_and_once_for_each_key() {
 
     let greet = "parameters: {who: {type: string}}\nsteps: {a: {command: 'echo $who >> DIR/log'}}";
     it.deploy("greet", greet, &[]);
+    assert_exit(
+        it.checkout.dagmar(&["deploy", "greet.yaml", "-p", "woh=x", "--on", &it.cluster.address]),
+        2,
+        &["no parameter woh"],
+    );
     assert_exit(it.dagmar("run greet"), 2, &["who"]);
     assert_exit(it.dagmar("run greet -p who"), 2, &["expected name=value"]);
     assert_exit(it.dagmar("run greet --params absent.yaml"), 2, &["absent.yaml"]);

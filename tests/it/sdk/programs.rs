@@ -101,7 +101,7 @@ fn help_lists_the_parameters_of_a_pipeline() {
     let parameters = "Parameters:\n  day: date           The day of the data. [required]\n  \
                       rates: list[float]  [default: [1.0]]\n";
     assert!(help.out.starts_with("Trains a model.") && help.out.contains(parameters), "{help:?}");
-    assert_prints(&help, 0, "  dagmar run flow.py -p day=VALUE\n");
+    assert_prints(&help, 0, "  dagmar run flow.py -p day=2026-12-01\n");
     project.write("a.yaml", "{parameters: {n: 3, _own: 1}, steps: {a: {command: 'true'}}}");
     let help = project.dagmar(&["run", "a.yaml", "-h"]);
     assert_prints(&help, 0, "Parameters:\n  n: integer  [default: 3]\n\n");

@@ -1,5 +1,6 @@
 //! `dagmar run NAME`: starts a run of a deployed pipeline, which needs no checkout.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use dagmar_api::StartedRun;
@@ -32,7 +33,34 @@ fn is_name(text: &str) -> bool {
         && !extension.is_some_and(|it| FILE_EXTENSIONS.contains(&it))
 }
 
-pub fn execute(session: &Session, name: &str, arguments: &RunArguments) -> CommandResult {
+/// Values by name, as `-p` takes them.
+type Arguments = HashMap<String, String>;
+
+/// For `--from RUN` without a file: the pipeline and the arguments of that run, if it is deployed.
+pub fn of_earlier_run(
+    session: &Session,
+    arguments: &RunArguments,
+) -> Result<Option<(String, Arguments)>, Error> {
+    let has_source = arguments.file.is_some() || !arguments.command.is_empty();
+    let is_local = session.service.shares_working_tree();
+    let Some(from) =
+        arguments.from.as_ref().filter(|_| !has_source && !is_local && arguments.step.is_none())
+    else {
+        return Ok(None);
+    };
+    let run_log = session.service.run_log(&session.resolve_run("run --from", from)?)?;
+    let Some(deployment) = &run_log.record.context.deployment else { return Ok(None) };
+    let own = run_log.record.own_parameters(&run_log.decode_graph()?);
+    let texts = own.iter().map(|(name, value)| (name.to_string(), value.unquoted()));
+    Ok(Some((deployment.pipeline.clone(), texts.collect())))
+}
+
+pub fn execute(
+    session: &Session,
+    name: &str,
+    mut parameters: Arguments,
+    arguments: &RunArguments,
+) -> CommandResult {
     let pipelines = session.pipelines("running a deployed pipeline")?;
     check_options(name, arguments)?;
     let overrides = source::overrides(&arguments.parameters);
@@ -41,9 +69,10 @@ pub fn execute(session: &Session, name: &str, arguments: &RunArguments) -> Comma
         arguments: overrides.parameters,
         ..PipelineSource::default()
     };
+    parameters.extend(values.given_texts().map_err(Failure::Rejected)?);
     let response = pipelines.start_pipeline(v1::StartPipelineRequest {
         name: name.to_owned(),
-        parameters: values.given_texts().map_err(Failure::Rejected)?.into_iter().collect(),
+        parameters,
         idempotency_key: arguments.idempotency_key.clone().unwrap_or_default(),
         request_id: Vec::new(),
         run_id: arguments.run_id.clone().unwrap_or_default(),
@@ -77,7 +106,7 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
     let options = [
         ("--config", arguments.parameters.config.is_some()),
         ("--step", arguments.step.is_some()),
-        ("--from", arguments.from.is_some()),
+        ("--from", arguments.from.is_some() && arguments.file.is_some()),
         ("--debug", arguments.debug),
         ("--dry-run", arguments.dry_run),
         ("--use-cached", arguments.use_cached.is_some()),

@@ -54,6 +54,8 @@ pub struct ParameterSources<'a> {
     pub converted: Option<&'a Map<String, Json>>,
     /// Whether an argument for an undeclared parameter is an error.
     pub rejects_undeclared: bool,
+    /// Whether the values are for later runs, when nobody would see a warning about a misspelt name.
+    pub is_unattended: bool,
     /// Values from a program, which keep their types.
     pub values: Option<&'a Map<String, Json>>,
     /// Whether missing values may be supplied later, when a run starts.
@@ -160,17 +162,15 @@ impl<'a> DeclarationIndex<'a> {
         let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
         let names: Vec<&str> = names.filter(|name| !parameter::is_hidden(name)).collect();
         let suggestion = did_you_mean(name, names.iter().copied());
-        if self.inputs.rejects_undeclared {
+        let is_own = |it: &Parameter| !it.is_implicit && !parameter::is_hidden(&it.name);
+        let declares_any = self.parameters.iter().any(is_own);
+        if self.inputs.rejects_undeclared || (self.inputs.is_unattended && declares_any) {
             let message = format!("the pipeline has no parameter {name}");
             let all = (!names.is_empty()).then(|| format!("its parameters: {}", names.join(", ")));
             report
                 .error(DiagnosticCode::ParameterArgument, None, message)
                 .help_if(suggestion.or(all));
-        } else if self
-            .parameters
-            .iter()
-            .any(|it| !it.is_implicit && !parameter::is_hidden(&it.name))
-        {
+        } else if declares_any {
             let message = format!("parameter {name} is not declared in the pipeline");
             report.warning(DiagnosticCode::UndeclaredParameter, None, message).help_if(suggestion);
         }

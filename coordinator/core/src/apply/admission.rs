@@ -36,6 +36,15 @@ impl State {
         Err(Refusal::Pipeline(PipelineRefusal::NotDue))
     }
 
+    /// Refuses a new run whose idempotency key has started another one.
+    pub(super) fn check_idempotency_key(&self, context: &RunContext) -> Result<(), Refusal> {
+        let earlier = context.deployment.as_ref().and_then(|deployment| {
+            let key = deployment.idempotency_key.as_ref()?;
+            self.deployments.get(&deployment.pipeline)?.run_with_key(key)
+        });
+        earlier.map_or(Ok(()), |run| Err(Refusal::RunIdTaken { run: run.clone() }))
+    }
+
     /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
     /// ended after the backup from which this state was restored.
     fn drop_if_fulfilled(&mut self, id: &RunId, context: &RunContext, ticket: u64) -> bool {
@@ -58,7 +67,13 @@ impl State {
                         && submitted >= pipeline.created
                         && pipeline.latest_run(number).is_none() =>
                 {
-                    let run = PipelineRun { id: id.clone(), status, version: 0, submitted };
+                    let run = PipelineRun {
+                        id: id.clone(),
+                        status,
+                        version: 0,
+                        submitted,
+                        is_early: false,
+                    };
                     pipeline.partitions.entry(number).or_default().latest = Some(run);
                 }
                 _ => return false,
@@ -76,6 +91,15 @@ impl State {
         let is_queued = context.deployment.as_ref().and_then(|deployment| {
             self.deployments.change(&deployment.pipeline, |pipeline, _| {
                 let due = deployment.ticket.and_then(|ticket| pipeline.take_due(ticket));
+                if let Some(key) =
+                    deployment.idempotency_key.as_ref().filter(|_| run.generation == 0)
+                {
+                    pipeline.remember_key(
+                        key,
+                        run.id.clone(),
+                        self.ruleset.idempotency_keys as usize,
+                    );
+                }
                 // The retry of an old run may number its partition by another period.
                 let version = pipeline.versions.get(&deployment.version);
                 let is_same_period =
@@ -182,6 +206,15 @@ impl State {
 }
 
 fn pipeline_run(run: &RunRow) -> PipelineRun {
-    let version = run.context.fields.deployment.as_ref().map_or(0, |it| it.version);
-    PipelineRun { id: run.id.clone(), status: run.status, version, submitted: run.submitted }
+    let RunContext { deployment, partition, .. } = &*run.context.fields;
+    let is_triggered =
+        deployment.as_ref().is_some_and(|it| it.ticket.is_some() && it.backfill.is_none());
+    let is_open = partition.as_ref().is_some_and(|it| it.end_time > Some(run.submitted));
+    PipelineRun {
+        id: run.id.clone(),
+        status: run.status,
+        version: deployment.as_ref().map_or(0, |it| it.version),
+        submitted: run.submitted,
+        is_early: is_open && !is_triggered,
+    }
 }

@@ -84,6 +84,9 @@ impl State {
         let context = StoredContext::decode(&submit.context).map_err(|error| {
             Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
         })?;
+        if generation == 0 {
+            self.check_idempotency_key(&context.fields)?;
+        }
         self.check_ticket(&submit.run, &context.fields)?;
         let parent = self.find_parent(&context.fields, generation)?;
         let id = self.free_run_id(&submit, generation)?;

@@ -59,7 +59,10 @@ impl BackfillFilter {
         let status = latest.map(|run| run.status);
         match self {
             BackfillFilter::All => true,
-            BackfillFilter::Missing => status.is_none(),
+            // An early run has not seen all data of its partition.
+            BackfillFilter::Missing => {
+                latest.is_none_or(|run| run.is_early && run.status != RunStatus::Running)
+            }
             BackfillFilter::Failed => {
                 matches!(status, Some(RunStatus::Failed | RunStatus::Cancelled))
             }

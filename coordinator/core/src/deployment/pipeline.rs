@@ -42,6 +42,8 @@ pub struct DeployedPipeline {
     pub due: VecDeque<DueRun>,
     pub backfills: BTreeMap<u64, Backfill>,
     pub last_run: Option<PipelineRun>,
+    /// The hashes of the latest idempotency keys with their runs, oldest first.
+    pub(crate) keyed_runs: VecDeque<(Digest, RunId)>,
     pub(crate) failures: OpenFailures,
     /// The runs that have been admitted and have not ended.
     pub(crate) active: BTreeMap<RunNo, AdmittedRun>,
@@ -72,6 +74,8 @@ pub struct PipelineRun {
     pub status: RunStatus,
     pub version: u32,
     pub submitted: WallTime,
+    /// Whether it was started for a partition that had not ended, and not by a trigger.
+    pub is_early: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -174,6 +178,17 @@ impl DeployedPipeline {
 
     pub fn latest_run(&self, partition: PartitionNo) -> Option<&PipelineRun> {
         self.partitions.get(&partition)?.latest.as_ref()
+    }
+
+    /// The run that a request with this idempotency key has started.
+    pub fn run_with_key(&self, key: &str) -> Option<&RunId> {
+        let key = Digest::of(key.as_bytes());
+        self.keyed_runs.iter().find(|(other, _)| *other == key).map(|(_, run)| run)
+    }
+
+    pub(crate) fn remember_key(&mut self, key: &str, run: RunId, capacity: usize) {
+        self.keyed_runs.push_back((Digest::of(key.as_bytes()), run));
+        self.keyed_runs.drain(..self.keyed_runs.len().saturating_sub(capacity));
     }
 
     /// The runs that have been admitted and have not ended, oldest first.

@@ -79,6 +79,7 @@ struct Cluster {
     last_request: u128,
     /// The context of the runs that are submitted next.
     context: RunContext,
+    idempotency_key: Option<String>,
 }
 
 impl Cluster {
@@ -88,7 +89,13 @@ impl Cluster {
 
     fn starting_at(time: WallTime, pipelines: &[(&str, Settings)]) -> Self {
         let (harness, context) = (Harness::new(64), RunContext::default());
-        let mut cluster = Cluster { harness, graphs: BTreeMap::new(), last_request: 0, context };
+        let mut cluster = Cluster {
+            harness,
+            graphs: BTreeMap::new(),
+            last_request: 0,
+            context,
+            idempotency_key: None,
+        };
         cluster.set_time(time);
         for (name, settings) in pipelines {
             assert_eq!(cluster.deploy(name, settings.clone()), Reply::Created(1));
@@ -175,6 +182,7 @@ impl Cluster {
         };
         launch.prepare(&mut submission, graph, self.now()).expect("the launch is valid");
         let deployment = submission.context.deployment.as_mut().expect("it was prepared");
+        deployment.idempotency_key.clone_from(&self.idempotency_key);
         deployment.ticket.take_if(|ticket| *ticket == 0);
         self.apply(Command::Submit(SubmitRun {
             request,
@@ -205,8 +213,8 @@ impl Cluster {
         self.launch()
     }
 
-    fn start(&mut self, name: &str, partition: Option<PartitionNo>) -> String {
-        let (trigger, met) = (TriggerKind::Manual.into(), MetConditions::default());
+    fn try_start(&mut self, name: &str, partition: Option<PartitionNo>) -> Reply {
+        let (trigger, met) = (TriggerKind::Manual, MetConditions::default());
         let launch = Launch {
             name: name.into(),
             version: self.pipeline(name).current,
@@ -214,7 +222,11 @@ impl Cluster {
             due: DueRun { ticket: 0, trigger, partition, met, backfill: None },
             retry: None,
         };
-        match self.submit(&launch) {
+        self.submit(&launch)
+    }
+
+    fn start(&mut self, name: &str, partition: Option<PartitionNo>) -> String {
+        match self.try_start(name, partition) {
             Reply::Submitted { run, .. } => run.to_string(),
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -654,4 +666,24 @@ fn a_restored_cluster_does_not_repeat_what_ran_after_the_backup() {
     assert_eq!(cluster.progress(id), (BackfillState::Running, [2, 0, 0]));
     let status = cluster.pipeline("p").latest_run(day(2)).map(|run| run.status);
     assert_eq!(status, Some(RunStatus::Succeeded));
+}
+
+#[test]
+fn an_idempotency_key_starts_one_run() {
+    let mut cluster = Cluster::with(&[("p", daily()), ("other", daily())]);
+    cluster.idempotency_key = Some("event".into());
+    let run = RunId::new(&cluster.start("p", Some(day(1))));
+    cluster.succeed(run.as_str());
+    assert_eq!(cluster.try_start("p", Some(day(2))), Reply::Refused(Refusal::RunIdTaken { run }));
+    assert_eq!(cluster.start("other", Some(day(1))), "other-2024-01-01");
+}
+
+#[test]
+fn a_partition_that_was_run_before_its_end_is_still_missing() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    cluster.run("p", Some(day(9)));
+    cluster.run("p", Some(day(10)));
+    cluster.set_time(utc(11, 12, 0));
+    cluster.backfill((9, 10), BackfillFilter::Missing, 3);
+    assert_eq!(cluster.launch(), ["p-2024-01-10-2"]);
 }
