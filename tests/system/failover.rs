@@ -39,7 +39,7 @@ const QUERY: &str = r#"
 fn partitioned(name: &str, settings: &str) -> String {
     format!(
         "name: {name}\npartition: {{day: {{every: day, from: 2025-01-01}}}}\n\
-         parameters: {{kind: {name}}}\n{settings}\nsteps:{QUERY}"
+         parameters: {{kind: {name}, dir: {{type: text}}}}\n{settings}\nsteps:{QUERY}"
     )
 }
 

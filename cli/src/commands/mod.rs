@@ -88,6 +88,7 @@ pub struct Arguments {
 }
 
 #[derive(Clone, Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process has one command")]
 pub enum Command {
     /// Create an example pipeline
     Init(init::InitArguments),

@@ -130,7 +130,7 @@ def test_waits_and_child_runs_are_steps_of_the_engine() -> None:
     ("options", "message"),
     [
         ({}, "exactly one of"),
-        ({"at": "2026-01-02T00:00:00Z", "evry": "1m"}, "no option `evry`"),
+        ({"at": "2026-01-02T00:00:00Z", "interval": "1m"}, "no option `interval`"),
         ({"at": datetime(2026, 1, 2)}, "needs a time zone"),
     ],
 )

@@ -35,6 +35,11 @@ const CATCH_UP: Span = Span::from_secs(600);
 /// A day long before the simulated time.
 const FIRST_DAY: i32 = 19_000;
 const BACKFILLED: [&str; 2] = ["left", "right"];
+const POOL: &str = "database";
+/// `State::check` verifies that the pool is not exceeded.
+const POOLED: &str = "steps:
+  delay: {type: wait, for: 300ms}
+  work: {needs: [delay], command: [work], pool: database}";
 /// Above the request ids of all clients.
 const FIRST_REQUEST: u128 = 1 << 100;
 
@@ -52,8 +57,9 @@ pub struct DeployedWorkload {
 }
 
 fn pipelines() -> BTreeMap<&'static str, Graph> {
-    let compiled = dagmar_compiler::compile("deployed.yaml", "steps: {work: {command: [work]}}");
-    let template = compiled.graph.expect("the pipeline is valid");
+    let compile =
+        |text| dagmar_compiler::compile("deployed.yaml", text).graph.expect("it is valid");
+    let (plain, pooled) = (compile("steps: {work: {command: [work]}}"), compile(POOLED));
     let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
         let partition = period.map(|period| Partitioning {
             name: "part".into(),
@@ -67,8 +73,10 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
             success: upstream.iter().map(|name| (*name).to_owned()).collect(),
             objects: None,
         };
-        let mut graph = template.clone();
-        graph.settings = PipelineSettings { partition, triggers, max_runs, ..Default::default() };
+        let mut graph = if period == Some(Period::Day) { &pooled } else { &plain }.clone();
+        let deadline = Some(Span::from_secs(20));
+        graph.settings =
+            PipelineSettings { partition, triggers, max_runs, deadline, notify: Vec::new() };
         graph
     };
     BTreeMap::from([
@@ -142,6 +150,16 @@ impl DeployedWorkload {
         } else if self.random.chance(1, 4) {
             commands.extend(self.draw_user_command(state, clock));
         }
+        let size = if faults_stopped { 3 } else { self.random.below(4) as u32 };
+        let is_resized = if faults_stopped {
+            state.pools().iter().all(|pool| pool.occupancy.size != Some(size))
+        } else {
+            self.random.chance(1, 8)
+        };
+        commands
+            .extend(is_resized.then(|| Command::SetPool { name: POOL.into(), size: Some(size) }));
+        let alerts = state.alerts().pending_after(0).into_iter();
+        commands.extend(alerts.map(|alert| Command::AlertDone { number: alert.number }));
         for work in state.trigger_work(clock, true) {
             commands.extend(work.commands(clock).expect("UTC exists"));
         }
@@ -221,7 +239,7 @@ impl DeployedWorkload {
             _ if is_backfilled || pipeline.period.is_none() => {
                 let due = DueRun {
                     ticket: 0,
-                    trigger: TriggerKind::Manual.into(),
+                    trigger: TriggerKind::Manual,
                     partition: is_backfilled.then_some(PartitionNo(day)),
                     met: MetConditions::default(),
                     backfill: None,

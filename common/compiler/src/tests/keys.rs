@@ -363,7 +363,7 @@ fn parameter_declarations_are_validated() {
         &[
             "2:7 E0102 unknown key `defalt` in a parameter (did you mean `default`?)",
             "2:18 E0102 unknown key `note` in a parameter (expected one of type, default, \
-             description; custom keys must start with `x-`)",
+             choices, description; custom keys must start with `x-`)",
         ],
     );
     declared("token: {type: text}", &[]);

@@ -14,6 +14,7 @@ use crate::command::Command;
 
 /// Variants are stored by their position, so new ones go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[expect(clippy::large_enum_variant, reason = "a command holds it in a box")]
 pub enum PipelineChange {
     /// Makes a version current. The first one creates the pipeline.
     Activate(Activation),

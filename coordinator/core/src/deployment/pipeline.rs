@@ -219,8 +219,10 @@ impl DeployedPipeline {
 
     /// Whether runs, events or backfills depend on the numbering of the partitions.
     pub(crate) fn is_busy(&self) -> bool {
-        !(self.active.is_empty() && self.queued.is_empty() && self.due.is_empty())
-            || !self.unassigned.is_empty()
+        !(self.active.is_empty()
+            && self.queued.is_empty()
+            && self.due.is_empty()
+            && self.unassigned.is_empty())
             || self.backfills.values().any(|backfill| !backfill.state.has_ended())
     }
 

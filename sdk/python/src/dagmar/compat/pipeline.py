@@ -74,6 +74,7 @@ class Pipeline(locations.Located):
         warm: bool | None = None,
         cache: bool | Mapping[str, Any] = False,
         trace: bool = False,
+        pool: str | None = None,
         secrets: Mapping[str, Any] | None = None,
         fail_fast: bool = False,
         add_terminal_nodes: bool = True,
@@ -100,6 +101,7 @@ class Pipeline(locations.Located):
             import_as=import_as,
             cache=cache,
             trace=trace,
+            pool=pool,
             secrets=secrets,
         )
         # `warm=False` differs from the default.
