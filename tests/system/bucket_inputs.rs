@@ -1,6 +1,6 @@
-//! Parameters that name objects in a bucket.
+//! Parameters and triggers that name objects in a bucket.
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 use crate::support::workers::{attempts, wait_for_status, without_workers, workers_of};
 use crate::tools::azurite::Azurite;
@@ -91,4 +91,26 @@ fn an_object_that_has_changed_fails_the_step() {
     let attempt = attempts(&cluster, "r")[0].to_string();
     assert!(attempt.contains("s3://files/raw/a.csv has changed"), "{attempt}");
     assert!(!attempt.contains("staging failed"), "{attempt}");
+}
+
+#[test]
+fn a_new_object_in_a_bucket_starts_its_partition() {
+    let bucket = Bucket::start();
+    let project = TestProject::with(
+        "name: load\npartition: {day: {every: day, from: 2025-01-01}}\n\
+         on: {objects: {prefix: 's3://files/in/${day}/_SUCCESS', every: 1s}}\n\
+         steps: {a: {command: 'echo $day'}}",
+    );
+    project.write("c.toml", "allow_input = ['s3://files/in']");
+    let settings = ClusterSettings { config: Some("c.toml".into()), ..bucket.settings() };
+    let cluster = Cluster::with_settings(project, settings);
+    bucket.put("in/2025-01-01/_SUCCESS", "");
+    assert_eq!(cluster.dagmar(&["deploy"]).code, Some(0));
+    bucket.put("in/2025-01-02/part-0", "1");
+    bucket.put("in/2025-01-03/_SUCCESS", "");
+    let runs = wait_until("a run has succeeded", || {
+        Some(cluster.dagmar(&["ls", "-q", "--state", "done"]).out).filter(|out| !out.is_empty())
+    });
+    assert_eq!(runs, "load-2025-01-03\n");
+    assert_eq!(cluster.dagmar(&["ls", "-q"]).out, runs);
 }

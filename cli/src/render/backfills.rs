@@ -10,7 +10,7 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
-    let headers = ["BACKFILL", "PIPELINE", "PARTITIONS", "STATE", "BY", "OPTIONS", "PROGRESS"];
+    let headers = ["BACKFILL", "PIPELINE", "PARTITIONS", "STATE", "PROGRESS", "BY", "OPTIONS"];
     let mut table = Table::new(&headers, &["BY", "OPTIONS"]);
     for backfill in backfills {
         let texts = [
@@ -18,9 +18,9 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
             escaped(&backfill.pipeline),
             range(backfill),
             state(backfill),
+            progress(backfill),
             escaped(&backfill.author),
             options(backfill),
-            progress(backfill),
         ];
         table.row(texts.iter().map(|text| Cell::plain(text)).collect());
     }

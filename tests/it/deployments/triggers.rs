@@ -83,3 +83,22 @@ fn max_runs_queues_runs_in_order() {
         assert_success(it.dagmar(&format!("wait {run}")));
     }
 }
+
+#[test]
+fn a_child_gets_the_partition_and_the_arguments_of_its_parent() {
+    let it = Deployer::new();
+    let child = "parameters: {target: dev}\n\
+                 steps: {a: {command: 'echo $day $target >> DIR/log; test $day != 2026-01-03'}}";
+    let parent = "steps: {load: {type: run, pipeline: child, with: {target: prod}}}";
+    it.deploy("child", &format!("{DAILY}{child}"), &[]);
+    it.deploy("parent", &format!("{DAILY}{parent}"), &[]);
+
+    assert_success(it.dagmar("run parent -p day=2026-01-02"));
+    assert_eq!(it.take_log(), ["2026-01-02 prod"]);
+    assert_eq!(it.json("show child-2026-01-02")["deployment"]["parent_run"], "parent-2026-01-02");
+    let failed = it.dagmar("run parent -p day=2026-01-03");
+    assert!(failed.code == Some(1) && failed.out.contains("child-2026-01-03"), "{failed:?}");
+
+    let cycle = format!("{DAILY}steps: {{up: {{type: run, pipeline: parent}}}}");
+    assert_exit(it.try_deploy("child", &cycle, &[]), 2, &["cycle"]);
+}

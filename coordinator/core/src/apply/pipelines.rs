@@ -121,6 +121,7 @@ impl State {
             pipeline.watch_objects(&settings, activation.objects, entry.wall);
             (pipeline.description, pipeline.children) = (description, children);
             pipeline.settings = settings;
+            pipeline.skip_removed_partitions();
             pipeline.current
         });
         Ok(Reply::Created(number.unwrap_or_default().into()))

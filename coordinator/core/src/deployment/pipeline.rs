@@ -343,6 +343,18 @@ impl DeployedPipeline {
         });
     }
 
+    /// Drops the pending work before the first partition, which a new version may have moved. It
+    /// could never start, and would hold up everything behind it.
+    pub(crate) fn skip_removed_partitions(&mut self) {
+        let Some(first) = self.settings.partition.as_ref().map(|it| it.first) else { return };
+        self.drop_due(None, |due| due.partition.is_some_and(|number| number < first));
+        for backfill in self.backfills.values_mut().filter(|it| !it.state.has_ended()) {
+            let next = first.clamp(backfill.next, backfill.plan.last.next());
+            backfill.skipped += next.0.abs_diff(backfill.next.0);
+            backfill.next = next;
+        }
+    }
+
     pub(crate) fn take_due(&mut self, ticket: u64) -> Option<DueRun> {
         self.due.remove(self.due.iter().position(|due| due.ticket == ticket)?)
     }

@@ -687,3 +687,15 @@ fn a_partition_that_was_run_before_its_end_is_still_missing() {
     cluster.backfill((9, 10), BackfillFilter::Missing, 3);
     assert_eq!(cluster.launch(), ["p-2024-01-10-2"]);
 }
+
+#[test]
+fn a_backfill_skips_the_partitions_that_a_new_version_removes() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    let id = cluster.backfill((1, 5), BackfillFilter::All, 2);
+    let mut later = daily();
+    later.0.partition.as_mut().expect("it has partitions").first = day(5);
+    assert_eq!(cluster.deploy("p", later), Reply::Created(2));
+    assert_eq!(cluster.launch(), ["p-2024-01-05"]);
+    cluster.succeed("p-2024-01-05");
+    assert_eq!(cluster.progress(id), (BackfillState::Finished, [1, 0, 4]));
+}
