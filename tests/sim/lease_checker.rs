@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::amount_of;
-use dagmar_common::ids::{Fence, RunId, RunNo};
+use dagmar_common::ids::{Fence, RequestId, RunId, RunNo};
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
 use dagmar_common::record::NodeStatus;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_coordinator_core::effect::{Effect, RunEvent};
+use dagmar_coordinator_core::effect::{Effect, Reply, RunEvent};
 use dagmar_coordinator_core::leader::CloseReason;
 use dagmar_coordinator_core::query::WorkerView;
 use dagmar_worker_core::DisconnectReason;
@@ -41,6 +41,7 @@ pub struct LeaseChecker {
     stopped: BTreeSet<RunId>,
     /// Runs whose time limit is over: some of their trials may end without an outcome.
     cancelled: BTreeSet<RunNo>,
+    retries: BTreeSet<RequestId>,
     pub outcomes: u64,
 }
 
@@ -113,6 +114,21 @@ impl LeaseChecker {
     pub fn on_at_most_once_start(&mut self, attempt: Attempt, fence: Fence) {
         let previous = self.at_most_once_starts.insert(attempt.clone(), fence);
         assert_eq!(previous, None, "{attempt:?} is started twice, the second time as {fence}");
+    }
+
+    /// Clients name failed steps, but another client's retry may fix one before the request arrives.
+    /// If its item has failed all the same, the named step and its dependents run again.
+    pub fn on_replies(&mut self, batch: &CommandBatch, replies: &[Reply]) {
+        for pair in batch.commands.iter().zip(replies) {
+            let (Command::RetryStep(retry), Reply::Done) = pair else { continue };
+            let run = self.run_ids.iter().rfind(|(_, id)| **id == retry.run).map(|(run, _)| *run);
+            let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else { continue };
+            if self.succeeded.contains(&(run, retry.path.as_str().into())) {
+                let outermost = retry.path.split('.').next();
+                self.succeeded
+                    .retain(|(other, path)| *other != run || path.split('.').next() != outermost);
+            }
+        }
     }
 
     pub fn on_applied(&mut self, entry: &Entry<'_>) {

@@ -96,8 +96,7 @@ fn a_child_gets_the_partition_and_the_arguments_of_its_parent() {
     assert_success(it.dagmar("run parent -p day=2026-01-02"));
     assert_eq!(it.take_log(), ["2026-01-02 prod"]);
     assert_eq!(it.json("show child-2026-01-02")["deployment"]["parent_run"], "parent-2026-01-02");
-    let failed = it.dagmar("run parent -p day=2026-01-03");
-    assert!(failed.code == Some(1) && failed.out.contains("child-2026-01-03"), "{failed:?}");
+    assert_exit(it.dagmar("run parent -p day=2026-01-03"), 1, &["run child-2026-01-03 failed"]);
 
     let cycle = format!("{DAILY}steps: {{up: {{type: run, pipeline: parent}}}}");
     assert_exit(it.try_deploy("child", &cycle, &[]), 2, &["cycle"]);

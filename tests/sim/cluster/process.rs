@@ -473,6 +473,7 @@ impl ReplicaProcess {
             let is_old = self.member.state().level() == LEVEL;
             env.counters.downlevel_entries +=
                 u64::from(is_old && env.levels[machine.index] == TEST_LEVEL);
+            env.lease_checker.on_replies(&batch, replies);
             env.lease_checker.on_applied(&crate::lease_checker::Entry { batch: &batch, effects });
             env.event_checker.on_applied(&batch, replies, effects);
             for effect in effects {
