@@ -34,13 +34,13 @@ impl State {
             }
         }
         self.leader_epoch = LeaderEpoch { number: previous.number + 1, since: entry.now };
+        self.resume_waits(entry, out);
         let ended = self.runs.live().filter(|(_, run)| !run.is_live());
         out.effects.extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
         let decisions = self.runs.live().flat_map(|(_, run)| {
             run.deciding.iter().map(|node| Effect::Decide { run: run.number, node: *node })
         });
         out.effects.extend(decisions);
-        self.resume_waits(entry, out);
         Reply::Done
     }
 
