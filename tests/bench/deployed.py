@@ -7,6 +7,7 @@ BENCHMARK is `idle`, `schedules`, `trigger` or `waits`. Each starts its own clus
 and one worker. SCALE=0.1 in the environment makes them smaller. Needs Linux.
 """
 
+import base64
 import concurrent.futures
 import contextlib
 import datetime
@@ -84,11 +85,11 @@ def waits(cluster):
     poll = f"echo >> {cluster.directory}/polls; false"
     steps = {f"w{number}": {"type": "wait", "needs": [], "until": poll, "every": "1h"} for number in range(count)}
     # The worker may start its supervisor with the first step.
-    cluster.call("RunService/SubmitRun", pipeline=json.dumps({"steps": STEPS}))
+    cluster.call("RunService/SubmitRun", requestId=request_id(), pipeline=json.dumps({"steps": STEPS}))
     wait_until(lambda: cluster.ended_runs(1))
     processes, memory = cluster.worker_processes(), cluster.memory_mb()
     started = time.time()
-    cluster.call("RunService/SubmitRun", pipeline=json.dumps({"steps": steps}))
+    cluster.call("RunService/SubmitRun", requestId=request_id(), pipeline=json.dumps({"steps": steps}))
     wait_until(lambda: len(cluster.lines("polls")) >= count)
     polling = time.time() - started
     time.sleep(5)
@@ -133,7 +134,7 @@ class Cluster:
         return json.loads(body)
 
     def deploy(self, name, **pipeline):
-        submission = {"pipeline": json.dumps({"name": name, **pipeline})}
+        submission = {"pipeline": json.dumps({"name": name, **pipeline}), "requestId": request_id()}
         self.call("PipelineService/DeployPipeline", name=name, submission=submission)
 
     def deploy_many(self, count, cron):
@@ -204,6 +205,10 @@ def wait_until(poll, timeout=600):
             sys.exit(f"no result within {timeout} s")
         time.sleep(0.1)
     return result
+
+
+def request_id():
+    return base64.b64encode(os.urandom(16)).decode()
 
 
 if __name__ == "__main__":
