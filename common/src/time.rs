@@ -1,4 +1,4 @@
-//! A type for every clock: log time for decisions, wall time for display, boot time for waits.
+//! A type for every clock: log time for durations, wall time for the calendar, boot time for waits.
 
 use bincode::{Decode, Encode};
 
@@ -6,7 +6,8 @@ use bincode::{Decode, Encode};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LogTime(pub u64);
 
-/// Wall time: microseconds since 1970 by some machine's clock. For display, never for decisions.
+/// Wall time: microseconds since 1970 by some machine's clock. For display, schedules, partitions
+/// and deadlines; never for leases or the order of events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct WallTime(pub i64);
 

@@ -212,7 +212,7 @@ impl State {
         self.raise(recipients, alert);
     }
 
-    /// The time tells the alerts of different clusters and local runs apart.
+    /// The time distinguishes the alerts of different clusters and local runs.
     fn next_alert_id(&self, entry: EntryContext) -> String {
         format!("{:x}-{}", entry.wall.0, self.alerts.last_number() + 1)
     }
