@@ -1,0 +1,9 @@
+// Step paths, such as `each[3].fit`.
+
+/** The composites and frames around a step, outermost first: `each` and `each[3]`. */
+export const ancestorsOf = (path: string) =>
+  [...path.matchAll(/[.[]/g)].map(({ index }) => path.slice(0, index));
+
+/** The last part of a path: `fit` or `[3]`. */
+export const lastSegment = (path: string) =>
+  path.slice(ancestorsOf(path).at(-1)?.length ?? 0).replace(/^\./, "");

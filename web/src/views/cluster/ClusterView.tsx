@@ -1,0 +1,4 @@
+/** Owner: home. */
+export function ClusterView(_props: object) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: compare. */
+export function CompareView(_props: { leftId: string; rightId?: string }) {
+  return null;
+}

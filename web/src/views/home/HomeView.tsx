@@ -1,0 +1,4 @@
+/** Owner: home. */
+export function HomeView(_props: object) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: pipeline. */
+export function PipelineView(_props: { name: string }) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: run. */
+export function RunGraph(_props: object) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: run. */
+export function RunView(_props: object) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: home. */
+export function RunsView(_props: object) {
+  return null;
+}

@@ -1,0 +1,4 @@
+/** Owner: step. */
+export function StepView(_props: { path: string }) {
+  return null;
+}
