@@ -1,12 +1,13 @@
 """A stand-in for a shop's API. Replace it with your own source."""
 
+import calendar
 import random
 from collections.abc import Iterator
 from datetime import date
 from typing import NamedTuple
 
-#: On this day the source returns negative amounts, which fail the data quality check.
-BAD_DAY = date(2026, 1, 13)
+#: On this day of the week the source returns negative amounts, which fail the data quality check.
+BAD_WEEKDAY = calendar.TUESDAY
 
 
 class Order(NamedTuple):
@@ -20,7 +21,7 @@ def fetch_orders(day: date) -> Iterator[Order]:
     """Yield the orders of one day. Like many APIs, it returns some of them twice."""
     rng = random.Random(day.toordinal())
     for number in range(rng.randint(900, 1100)):
-        sign = -1 if day == BAD_DAY and number < 3 else 1
+        sign = -1 if day.weekday() == BAD_WEEKDAY and number < 3 else 1
         order = Order(
             order_id=f"{day:%Y%m%d}-{number}",
             country=rng.choice(["de", "fr", "us"]),

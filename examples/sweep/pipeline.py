@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 
 import dagmar as dg
+from matplotlib.figure import Figure
 from sklearn.datasets import make_classification
-from sklearn.model_selection import cross_val_score, train_test_split
+from sklearn.model_selection import cross_val_score, learning_curve, train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 from sklearn.svm import SVC
@@ -19,6 +20,18 @@ class Trial:
 
 def make_model(C: float, gamma: float):
     return make_pipeline(StandardScaler(), SVC(C=C, gamma=gamma))
+
+
+def plot(trials: list[Trial]) -> dg.File:
+    figure = Figure(layout="constrained")
+    axes = figure.subplots()
+    for gamma in sorted({trial.gamma for trial in trials}):
+        points = sorted((trial.C, trial.accuracy) for trial in trials if trial.gamma == gamma)
+        axes.semilogx(*zip(*points, strict=True), marker="o", label=gamma)
+    axes.set(xlabel="C", ylabel="cross-validated accuracy")
+    axes.legend(title="gamma")
+    figure.savefig(path := dg.scratch("grid.png"), dpi=150)
+    return dg.File(path)
 
 
 @dg.task(cache=True)
@@ -39,7 +52,11 @@ def fit(train, C: float, gamma: float) -> Trial:
 def refit(trials: list[Trial], train, test):
     best = max(trials, key=lambda trial: trial.accuracy)
     model = make_model(best.C, best.gamma).fit(*train)
-    return {"C": best.C, "gamma": best.gamma, "accuracy": model.score(*test), "model": model}
+    sizes, _, scores = learning_curve(model, *train, cv=3)
+    for size, score in zip(sizes, scores.mean(axis=1), strict=True):
+        dg.log(learning_curve=score, step=int(size))
+    result = {"C": best.C, "gamma": best.gamma, "accuracy": model.score(*test)}
+    return result | {"model": model, "plot": plot(trials)}
 
 
 @dg.pipeline

@@ -24,7 +24,7 @@ fn the_inference_works_as_its_readme_says() {
 
 #[test]
 fn the_sweep_has_the_same_result_everywhere() {
-    compare_results("sweep", "{k: v for k, v in run.result.items() if k != 'model'}");
+    compare_results("sweep", "{k: v for k, v in run.result.items() if k not in ('model', 'plot')}");
 }
 
 #[test]
