@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
@@ -20,6 +20,7 @@ const FILES: [&str; 14] = [
     "dagmar/v1/access.proto",
     "dagmar/v1/cluster.proto",
     "dagmar/v1/peer.proto",
+    "dagmar/v1/web.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -322,6 +322,7 @@ pub struct OpenBundle {
     pub service: Arc<dyn RunService>,
     /// The path as the caller gave it.
     pub file: String,
+    pub(crate) catalog: PathBuf,
     // Not owned by the service, whose clones may outlive the caller on a server's threads.
     _temp: TempDir,
 }
@@ -331,9 +332,10 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let project = Project::at(temp.path());
     project.prepare()?;
     install(&project, Path::new(file), None)?;
+    let catalog = project.catalog();
     let mut directory = StandaloneBackend::new(project, notices);
     directory.bundle = Some(file.into());
-    Ok(OpenBundle { service: directory.service(), file: file.to_owned(), _temp: temp })
+    Ok(OpenBundle { service: directory.service(), file: file.to_owned(), catalog, _temp: temp })
 }
 
 pub(crate) fn read_only(file: &str) -> Error {

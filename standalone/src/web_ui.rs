@@ -1,6 +1,7 @@
 //! The web UI on a loopback port, for a directory, a bundle or a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
@@ -14,8 +15,10 @@ use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
 use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
 use dagmar_coordinator::grpc::blobs::ClusterBlobs;
+use dagmar_coordinator::grpc::pools::PoolGrpc;
 use dagmar_coordinator::grpc::runs::RunGrpc;
-use dagmar_coordinator::web;
+use dagmar_coordinator::web::{self, UiSource, UrlSigner};
+use dagmar_daemon::clock;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 use tokio::net::TcpListener;
@@ -30,6 +33,8 @@ use crate::bundle::OpenBundle;
 /// What answers the API calls of the web UI.
 pub trait UiBackend: Send + Sync {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error>;
+
+    fn source(&self) -> UiSource;
 }
 
 pub struct UiServer {
@@ -44,8 +49,10 @@ impl UiServer {
     pub fn start(backend: &dyn UiBackend, port: u16) -> Result<Self, Error> {
         let runtime = dagmar_client::runtime()?;
         let token = format!("{:032x}", new_request_id()?.0);
-        let authorization = from_fn_with_state(Arc::new(LocalToken::new(&token)), authorize);
-        let routes = web::add_routes(backend.routes(runtime.handle())?).layer(authorization);
+        let signer = UrlSigner::new(&new_request_id()?.0.to_le_bytes());
+        let secrets = Arc::new((LocalToken::new(&token), signer.clone()));
+        let routes = web::add_routes(backend.routes(runtime.handle())?, backend.source(), signer)
+            .layer(from_fn_with_state(secrets, authorize));
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen_error = |error: std::io::Error| {
             Error::new(Code::Unreachable, format!("cannot listen on {address}"))
@@ -68,19 +75,24 @@ impl UiServer {
 
 impl UiBackend for StandaloneBackend {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
-        let mut routes = run_routes(self.service());
-        // The texts of large values.
-        let catalog = self.project.catalog();
-        if catalog.is_dir() {
-            routes = routes.add_service(ClusterBlobs::open(&catalog, None, runtime)?.server());
-        }
-        Ok(routes.into_axum_router())
+        let routes =
+            run_routes(self.service()).add_service(PoolGrpc::server(Arc::new(self.clone())));
+        Ok(add_blobs(routes, &self.project.catalog(), runtime)?.into_axum_router())
+    }
+
+    fn source(&self) -> UiSource {
+        UiSource::Directory(display_name(self.project.root()))
     }
 }
 
 impl UiBackend for OpenBundle {
-    fn routes(&self, _: &Handle) -> Result<Router, Error> {
-        Ok(run_routes(self.service.clone()).into_axum_router())
+    fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
+        let routes = run_routes(self.service.clone());
+        Ok(add_blobs(routes, &self.catalog, runtime)?.into_axum_router())
+    }
+
+    fn source(&self) -> UiSource {
+        UiSource::Bundle(display_name(Path::new(&self.file)))
     }
 }
 
@@ -109,6 +121,22 @@ impl UiBackend for Client {
         };
         Ok(Router::new().fallback(forward))
     }
+
+    fn source(&self) -> UiSource {
+        UiSource::Proxy(self.coordinator_address().unwrap_or_default())
+    }
+}
+
+fn display_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Adds the service for the texts of large values.
+fn add_blobs(routes: Routes, catalog: &Path, runtime: &Handle) -> Result<Routes, Error> {
+    if !catalog.is_dir() {
+        return Ok(routes);
+    }
+    Ok(routes.add_service(ClusterBlobs::open(catalog, None, runtime)?.server()))
 }
 
 fn run_routes(runs: Arc<dyn RunService>) -> Routes {
@@ -117,14 +145,21 @@ fn run_routes(runs: Arc<dyn RunService>) -> Routes {
 
 /// Accepts only requests with this server's token, which other users of the machine do not have.
 /// The token authorizes only the methods of the web UI, not everything that its user may do.
+/// A signed URL needs no token.
 async fn authorize(
-    State(token): State<Arc<Option<LocalToken>>>,
+    State(secrets): State<Arc<(Option<LocalToken>, UrlSigner)>>,
     request: Request,
     next: Next,
 ) -> Response {
+    let (token, signer) = &*secrets;
+    if web::is_signed_url(request.uri().path()) {
+        return match signer.verify(request.uri(), clock::wall()) {
+            Ok(_) => next.run(request).await,
+            Err(error) => json::error_response(&error).map(axum::body::Body::new),
+        };
+    }
     let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
-    let is_authenticated =
-        token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.matches(h)));
+    let is_authenticated = token.as_ref().is_some_and(|it| header.is_some_and(|h| it.matches(h)));
     let path = request.uri().path();
     if web::is_static_asset(path) || (is_authenticated && web::is_ui_method(path)) {
         return next.run(request).await;

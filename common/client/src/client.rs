@@ -143,6 +143,14 @@ impl Client {
         }
     }
 
+    /// The address of the coordinator that is tried first; None for the owner of a local run.
+    pub fn coordinator_address(&self) -> Option<String> {
+        match &self.target.server {
+            Server::Coordinator(addresses, _) => Some(addresses.to_string()),
+            Server::Owner { .. } => None,
+        }
+    }
+
     /// The connection for calls that this client has no method for.
     pub fn connection(&self) -> Connection {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,6 +20,13 @@ use crate::regular_file;
 pub trait BlobSource {
     /// Opens a blob whose content has been verified.
     fn open_blob(&self, blob: Digest) -> Result<File, Error>;
+
+    /// Reads a part of a blob into memory. A source may skip verification, for which it would have
+    /// to read the whole blob.
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        read_range(&self.open_blob(blob)?, range)
+            .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
+    }
 
     /// Announces blobs that will be opened, so that a remote source can fetch them together.
     fn prefetch(&self, _blobs: &[Digest]) -> Result<(), Error> {
@@ -69,6 +78,11 @@ pub trait BlobSource {
         Err(Error::new(Code::NotFound, format!("{} is not in the catalog", object.url))
             .with_detail("inputs in buckets are pinned, not copied"))
     }
+}
+
+pub(crate) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
 /// An object, and the existing, empty file that receives it.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use rustix::fs::{AtFlags, CWD, linkat};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
+use crate::blob_source::read_range;
 use crate::tree::BlobSink;
 use crate::{BlobSource, files};
 
@@ -396,6 +397,11 @@ impl BlobStore {
 impl BlobSource for BlobStore {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.read(blob)
+    }
+
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        let read = File::open(self.path(blob)).and_then(|file| read_range(&file, range));
+        read.map_err(|error| self.read_error(blob, &error))
     }
 }
 

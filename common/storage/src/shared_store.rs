@@ -5,6 +5,7 @@ mod large_blobs;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -214,6 +215,14 @@ impl SharedStore {
             Ok(())
         })
         .await
+    }
+
+    /// Downloads a part of a blob, which cannot be verified.
+    pub async fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        let length = range.end - range.start;
+        let part = self.store.get_range(&self.key(blob), range).await;
+        let part = part.map_err(|error| self.read_error(blob, &error))?;
+        if part.len() as u64 == length { Ok(part.into()) } else { Err(self.damaged(blob)) }
     }
 
     /// Missing blobs are ignored.

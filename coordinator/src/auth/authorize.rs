@@ -11,7 +11,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use dagmar_client::connection::{CHALLENGE_HEADER, CertificateClaims, LocalToken, PROOF_HEADER};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::member::Role;
+use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::to_status;
@@ -29,6 +29,7 @@ use crate::grpc::connections::ConnectionInfo;
 use crate::grpc::forward::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, OriginalCaller};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
 use crate::grpc::watchdog::Watchdog;
+use crate::web;
 
 pub struct Authorizer {
     /// The token for clients on this machine.
@@ -50,9 +51,10 @@ async fn auth_middleware(
     next: Next,
 ) -> Response {
     authorizer.apply_api_token(&mut request);
+    let applied = authorizer.apply_signed_url(&mut request);
     // A coordinator that has just started must first get the revocations from the leader.
     let started_at = Instant::now();
-    let mut authorized = authorizer.authorize(&request);
+    let mut authorized = applied.and_then(|()| authorizer.authorize(&request));
     while is_not_ready(&authorized) && started_at.elapsed() < LEADER_TIMEOUT {
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         authorized = authorizer.authorize(&request);
@@ -102,6 +104,8 @@ const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
 const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the rest of a rejected request is drained. A stream may never end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a download may continue after its signed URL has expired.
+const SIGNED_DOWNLOAD_TIMEOUT: Span = Span::from_secs(24 * 3_600);
 
 fn limit_body(request: Request) -> Request {
     request.map(|body| axum::body::Body::new(Limited::new(body, ANONYMOUS_REQUEST_BYTES_MAX)))
@@ -163,6 +167,24 @@ impl Authorizer {
         {
             connection.certificate = Some(Arc::new(claims));
         }
+    }
+
+    /// Treats a signed URL as a viewer's certificate in the name of its creator, for this request.
+    /// So quotas, revocation and forwarding work as for any other download.
+    fn apply_signed_url(&self, request: &mut Request) -> Result<(), Error> {
+        if !web::is_signed_url(request.uri().path()) {
+            return Ok(());
+        }
+        let grant = self.tokens.url_signer.verify(request.uri(), clock::wall())?;
+        let not_before = WallTime(grant.created_at);
+        let not_after = grant.expires_at().plus(SIGNED_DOWNLOAD_TIMEOUT);
+        let (cluster, name) = (self.cluster.clone(), grant.creator);
+        let member = Some(MemberName { cluster, role: Role::Viewer, name });
+        if let Some(connection) = request.extensions_mut().get_mut::<ConnectionInfo>() {
+            let claims = CertificateClaims { member, not_before, not_after };
+            connection.certificate = Some(Arc::new(claims));
+        }
+        Ok(())
     }
 
     /// Counts a call against its member. The local token has no quota: all workers of this machine

@@ -84,6 +84,8 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.PoolService/SetPool", Roles(OPERATORS)),
     ("/dagmar.v1.PoolService/ListPools", Roles(VIEWERS)),
     ("/dagmar.v1.PoolService/RemovePool", Roles(OPERATORS)),
+    ("/dagmar.v1.WebService/GetSession", Roles(VIEWERS)),
+    ("/dagmar.v1.WebService/CreateArtifactUrl", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/ListWorkers", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/GetQueue", Roles(VIEWERS)),
     ("/dagmar.v1.WorkerAdminService/DrainWorker", Roles(OPERATORS)),
@@ -121,7 +123,7 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
     if web::is_static_asset(path) {
         return Some(Public);
     }
-    let path = if web::is_download(path) { READ_ARTIFACT } else { path };
+    let path = if serves_artifact(path) { READ_ARTIFACT } else { path };
     METHOD_ACCESS.iter().find(|(method, _)| *method == path).map(|(_, access)| *access)
 }
 
@@ -172,7 +174,11 @@ pub fn may_idle(path: &str) -> bool {
 }
 
 pub fn is_stream(path: &str) -> bool {
-    may_idle(path) || STREAMS.contains(&path) || web::is_download(path)
+    may_idle(path) || STREAMS.contains(&path) || serves_artifact(path)
+}
+
+fn serves_artifact(path: &str) -> bool {
+    web::is_download(path) || web::is_signed_url(path)
 }
 
 impl MethodAccess {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use dagmar_api::RunAccess;
@@ -29,6 +30,10 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.blobs.open_file(blob)
+    }
+
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        self.blobs.read_part(blob, range)
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {

@@ -208,13 +208,14 @@ fn run_daemon(
     let monitoring_routes = health_and_metrics::routes(driver, data_dir, metrics, roster);
     let advertised = arguments.advertise.as_ref();
     let external = external_address(advertised, address);
+    let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
     let access_service =
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
         .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
-        .add_service(PoolGrpc::server(live.clone()))
+        .add_service(PoolGrpc::server(Arc::new(live.clone())))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)
@@ -226,7 +227,8 @@ fn run_daemon(
         revocations.clone(),
         arguments.stall_timeout,
     );
-    let routes = authorizer.wrap(web::add_routes(routes).merge(monitoring_routes));
+    let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
+    let routes = authorizer.wrap(routes.merge(monitoring_routes));
     let tls = tls::acceptor(data_dir, authority)?;
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {

@@ -10,6 +10,7 @@ mod partial_blobs;
 
 use std::fs::File;
 use std::io::Read as _;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -227,6 +228,13 @@ impl ClusterBlobs {
 impl BlobSource for ClusterBlobs {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.open_file(blob)
+    }
+
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        match (self.store.read_part(blob, range.clone()), &self.shared) {
+            (Err(_), Some(shared)) => self.runtime.block_on(shared.store.read_part(blob, range)),
+            (result, _) => result,
+        }
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {

@@ -13,7 +13,7 @@ pub(crate) mod leader_streams;
 pub(crate) mod leases;
 pub(crate) mod peers;
 pub(crate) mod pipelines;
-pub(crate) mod pools;
+pub mod pools;
 pub(crate) mod quotas;
 pub mod runs;
 pub(crate) mod streams;

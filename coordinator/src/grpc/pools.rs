@@ -7,6 +7,7 @@ use dagmar_common::pool::{self, PoolId, PoolOccupancy};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::PoolView;
+use dagmar_proto::convert::to_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::pool_service_server::{PoolService, PoolServiceServer};
 use tonic::{Request, Response, Status};
@@ -15,12 +16,12 @@ use super::handlers::blocking;
 use crate::live_runs::LiveRuns;
 
 pub struct PoolGrpc {
-    live: Arc<LiveRuns>,
+    pools: Arc<dyn dagmar_api::PoolService>,
 }
 
 impl PoolGrpc {
-    pub fn server(live: LiveRuns) -> PoolServiceServer<PoolGrpc> {
-        PoolServiceServer::new(PoolGrpc { live: Arc::new(live) })
+    pub fn server(pools: Arc<dyn dagmar_api::PoolService>) -> PoolServiceServer<PoolGrpc> {
+        PoolServiceServer::new(PoolGrpc { pools })
     }
 }
 
@@ -31,12 +32,8 @@ impl PoolService for PoolGrpc {
         request: Request<v1::SetPoolRequest>,
     ) -> Result<Response<v1::SetPoolResponse>, Status> {
         let v1::SetPoolRequest { name, size } = request.into_inner();
-        let set = move |live: &LiveRuns| {
-            pool::check_name(&name)?;
-            let size = size.ok_or_else(|| Error::new(Code::Usage, "`size` is required"))?;
-            live.propose(&Command::SetPool { name, size: Some(size) })
-        };
-        blocking(&self.live, set).await?;
+        let size = size.ok_or_else(|| to_status(&Error::new(Code::Usage, "`size` is required")))?;
+        blocking(&self.pools, move |pools| pools.set_pool(&name, size)).await?;
         Ok(Response::new(v1::SetPoolResponse {}))
     }
 
@@ -44,8 +41,8 @@ impl PoolService for PoolGrpc {
         &self,
         _request: Request<v1::ListPoolsRequest>,
     ) -> Result<Response<v1::ListPoolsResponse>, Status> {
-        let pools = blocking(&self.live, |live: &LiveRuns| live.read(State::pools)).await?;
-        Ok(Response::new(v1::ListPoolsResponse { pools: pools.into_iter().map(message).collect() }))
+        let pools = blocking(&self.pools, |pools| pools.pools()).await?;
+        Ok(Response::new(v1::ListPoolsResponse { pools }))
     }
 
     async fn remove_pool(
@@ -53,14 +50,26 @@ impl PoolService for PoolGrpc {
         request: Request<v1::RemovePoolRequest>,
     ) -> Result<Response<v1::RemovePoolResponse>, Status> {
         let name = request.into_inner().name;
-        let remove = move |live: &LiveRuns| {
-            let id = PoolId::pool(&name);
-            let size = live.read(move |state| state.pool_occupancy(&id).size)?;
-            size.ok_or_else(|| pool::not_found(&name))?;
-            live.propose(&Command::SetPool { name, size: None })
-        };
-        blocking(&self.live, remove).await?;
+        blocking(&self.pools, move |pools| pools.remove_pool(&name)).await?;
         Ok(Response::new(v1::RemovePoolResponse {}))
+    }
+}
+
+impl dagmar_api::PoolService for LiveRuns {
+    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
+        pool::check_name(name)?;
+        self.propose(&Command::SetPool { name: name.to_owned(), size: Some(size) }).map(drop)
+    }
+
+    fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
+        Ok(self.read(State::pools)?.into_iter().map(message).collect())
+    }
+
+    fn remove_pool(&self, name: &str) -> Result<(), Error> {
+        let id = PoolId::pool(name);
+        let size = self.read(move |state| state.pool_occupancy(&id).size)?;
+        size.ok_or_else(|| pool::not_found(name))?;
+        self.propose(&Command::SetPool { name: name.to_owned(), size: None }).map(drop)
     }
 }
 

@@ -344,8 +344,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetCallerRequest>,
     ) -> Result<Response<v1::GetCallerResponse>, Status> {
         let Submitter { name, role } = Caller::of(request.extensions()).submitter();
-        let is_coordinator = !self.runs.shares_working_tree();
-        Ok(Response::new(v1::GetCallerResponse { role, is_coordinator, name }))
+        Ok(Response::new(v1::GetCallerResponse { role, name }))
     }
 
     async fn approve_step(

@@ -1,4 +1,5 @@
 //! `GET /artifacts/RUN/PATH?step=STEP`: one file, with ranges and conditional requests (RFC 9110).
+//! Signed URLs are served in the same way.
 //!
 //! The handler is a client of the gRPC methods next to it. So it works wherever they do: on a
 //! follower, in a directory, and behind the proxy of `dagmar ui`.
@@ -12,51 +13,92 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::http::{Extensions, HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dagmar_api::artifacts::{path_from_wire, path_to_wire, stored_content};
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::clock;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_proto::{json, v1};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_stream::StreamExt as _;
 
+use super::signed_url::{self, ArtifactGrant, UrlSigner};
+
 const PREFIX: &str = "/artifacts/";
 
-/// Anybody who can submit a run controls the content, so a browser must never interpret it.
-const FIXED_HEADERS: [(header::HeaderName, &str); 5] = [
-    (header::CONTENT_TYPE, "application/octet-stream"),
+const FIXED_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    (header::CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"),
+    (header::REFERRER_POLICY, "no-referrer"),
     // A later step or a retry can put other content at the same path.
     (header::CACHE_CONTROL, "private, no-cache"),
     (header::ACCEPT_RANGES, "bytes"),
 ];
 
+/// Anybody who can submit a run controls the content, so by default a browser only saves it.
+const ATTACHMENT_POLICY: &str = "sandbox; default-src 'none'";
+/// Lets self-contained reports run, in an origin of their own and without the network. The sandbox
+/// is part of the response, so it also applies outside of the web UI's frame.
+const INLINE_POLICY: &str = "sandbox allow-scripts; default-src 'none'; \
+    script-src 'unsafe-inline' 'unsafe-eval' data: blob:; style-src 'unsafe-inline' data: blob:; \
+    img-src data: blob:; font-src data: blob:; media-src data: blob:; worker-src data: blob:; \
+    form-action 'none'; base-uri 'none'; frame-ancestors 'self'";
+
 pub fn is_download(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-pub(super) fn routes(methods: Router) -> Router {
-    Router::new().route(&format!("{PREFIX}{{*path}}"), get(handle)).with_state(methods)
+pub(super) fn routes(methods: Router, signer: UrlSigner) -> Router {
+    let routes = Router::new().route(&format!("{PREFIX}{{*path}}"), get(handle));
+    let routes = routes.route(&format!("{}{{*path}}", signed_url::PREFIX), get(handle));
+    routes.with_state((methods, signer))
 }
 
-async fn handle(State(methods): State<Router>, request: Request) -> Response {
-    let response = respond(RunServiceClient::new(methods), request.into_parts().0).await;
+async fn handle(
+    State((methods, signer)): State<(Router, UrlSigner)>,
+    request: Request,
+) -> Response {
+    let (request, _) = request.into_parts();
+    let response = respond(RunServiceClient::new(methods), signer, request).await;
     response.unwrap_or_else(|error| json::error_response(&error).map(Body::new))
 }
 
-async fn respond(mut runs: RunServiceClient<Router>, request: Parts) -> Result<Response, Error> {
-    let selector = Some(parse_selector(&request.uri));
-    let lookup = call(&request, v1::GetArtifactRequest { selector: selector.clone() });
+async fn respond(
+    mut runs: RunServiceClient<Router>,
+    signer: UrlSigner,
+    request: Parts,
+) -> Result<Response, Error> {
+    let (selector, signed_hash, inline) = if is_download(request.uri.path()) {
+        (Some(parse_selector(&request.uri)), None, false)
+    } else {
+        let ArtifactGrant { selector, sha256, inline, .. } =
+            signer.verify(&request.uri, clock::wall())?;
+        (selector, Some(sha256), inline)
+    };
+    let lookup = call(&request.extensions, v1::GetArtifactRequest { selector: selector.clone() });
     let found = runs.get_artifact(lookup).await.map_err(|status| from_status(&status))?;
     let artifact = found.into_inner().artifact.unwrap_or_default();
     let content = stored_content(&artifact)?;
+    if signed_hash.is_some_and(|hash| hash != artifact.sha256) {
+        let message = format!("`{}` has changed since this URL was created", artifact.path);
+        return Err(
+            Error::new(Code::NotFound, message).with_help("open the file in the web UI again")
+        );
+    }
     let (tag, size) = (format!("\"{}\"", content.hash), content.size);
-    let name = path_from_wire(&artifact.path, &artifact.raw_path).file_name().unwrap_or_default();
-    let headers = [(header::ETAG, tag.clone()), (header::CONTENT_DISPOSITION, disposition(name))];
+    let name = file_name(&artifact);
+    let (kind, content_type, policy) = match inline_type(name).filter(|_| inline) {
+        Some(content_type) => ("inline", content_type, INLINE_POLICY),
+        None => ("attachment", "application/octet-stream", ATTACHMENT_POLICY),
+    };
+    let headers = [
+        (header::ETAG, tag.clone()),
+        (header::CONTENT_TYPE, content_type.to_owned()),
+        (header::CONTENT_DISPOSITION, format!("{kind}; {}", name_parameters(name))),
+        (header::CONTENT_SECURITY_POLICY, policy.to_owned()),
+    ];
 
     let (status, range, content_range) = match select(&request.headers, &tag, size) {
         Selected::Whole => (StatusCode::OK, 0..size, None),
@@ -76,7 +118,7 @@ async fn respond(mut runs: RunServiceClient<Router>, request: Parts) -> Result<R
     let mut body = Body::empty();
     if request.method == Method::GET {
         let read = v1::ReadArtifactRequest { selector, offset: range.start, length: Some(length) };
-        let chunks = runs.read_artifact(call(&request, read)).await;
+        let chunks = runs.read_artifact(call(&request.extensions, read)).await;
         let mut chunks = chunks.map_err(|status| from_status(&status))?.into_inner();
         let first = chunks.message().await.map_err(|it| from_status(&it))?.unwrap_or_default();
         if first.artifact.as_ref().is_none_or(|read| read.sha256 != artifact.sha256) {
@@ -90,10 +132,28 @@ async fn respond(mut runs: RunServiceClient<Router>, request: Parts) -> Result<R
     Ok((status, FIXED_HEADERS, headers, content_range, length, body).into_response())
 }
 
-/// A call on behalf of the request's caller.
-fn call<M>(request: &Parts, message: M) -> tonic::Request<M> {
+pub(super) fn file_name(artifact: &v1::Artifact) -> &OsStr {
+    path_from_wire(&artifact.path, &artifact.raw_path).file_name().unwrap_or_default()
+}
+
+/// The content type of a file that a browser may display.
+fn inline_type(name: &OsStr) -> Option<&'static str> {
+    Some(match Path::new(name).extension()?.to_str()?.to_ascii_lowercase().as_str() {
+        "png" => "image/png",
+        "jpg" | "jpeg" => "image/jpeg",
+        "gif" => "image/gif",
+        "webp" => "image/webp",
+        "avif" => "image/avif",
+        "svg" => "image/svg+xml",
+        "html" | "htm" => "text/html; charset=utf-8",
+        _ => return None,
+    })
+}
+
+/// A call on behalf of the caller of the request with these extensions.
+pub(super) fn call<M>(extensions: &Extensions, message: M) -> tonic::Request<M> {
     let mut call = tonic::Request::new(message);
-    *call.extensions_mut() = request.extensions.clone();
+    *call.extensions_mut() = extensions.clone();
     call
 }
 
@@ -110,15 +170,15 @@ fn parse_selector(uri: &Uri) -> v1::ArtifactSelector {
 }
 
 /// The name in ASCII for simple clients, and in UTF-8 (RFC 6266).
-fn disposition(name: &OsStr) -> String {
+fn name_parameters(name: &OsStr) -> String {
     let name = name.to_string_lossy();
     let is_safe = |it: char| it.is_ascii_alphanumeric() || " .-_+=,()[]".contains(it);
     let ascii = name.replace(|it| !is_safe(it), "_");
     if ascii == name {
-        return format!("attachment; filename=\"{ascii}\"");
+        return format!("filename=\"{ascii}\"");
     }
     let encoded = utf8_percent_encode(&name, NON_ALPHANUMERIC);
-    format!("attachment; filename=\"{ascii}\"; filename*=UTF-8''{encoded}")
+    format!("filename=\"{ascii}\"; filename*=UTF-8''{encoded}")
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -129,10 +189,15 @@ enum Selected {
     Unsatisfiable,
 }
 
-fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
+/// Whether the client already has the content with this ETag.
+pub(super) fn is_unmodified(headers: &HeaderMap, tag: &str) -> bool {
     let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|it| it.to_str().ok());
     let mut known = lists.flat_map(|list| list.split(',')).map(str::trim);
-    if known.any(|known| known == "*" || known.trim_start_matches("W/") == tag) {
+    known.any(|known| known == "*" || known.trim_start_matches("W/") == tag)
+}
+
+fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
+    if is_unmodified(headers, tag) {
         return Selected::NotModified;
     }
     let is_current = headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
@@ -190,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_name_cannot_break_out_of_its_header() {
-        let expected = "attachment; filename=\"____\"; filename*=UTF-8''%C3%A9%22%0D%0A";
-        assert_eq!(disposition(OsStr::new("é\"\r\n")), expected);
+        let expected = "filename=\"____\"; filename*=UTF-8''%C3%A9%22%0D%0A";
+        assert_eq!(name_parameters(OsStr::new("é\"\r\n")), expected);
     }
 }

@@ -131,13 +131,26 @@ impl Schemas {
             });
             self.by_name.insert(name.to_owned(), schema);
         }
-        json!({ "$ref": format!("#/components/schemas/{name}") })
+        reference_to(name)
+    }
+
+    fn enum_reference(&mut self, kind: &EnumDescriptor) -> Value {
+        self.by_name.entry(kind.full_name().to_owned()).or_insert_with(|| {
+            let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
+            let description = comment(&kind.parent_file(), kind.path());
+            json!({ "type": "string", "description": description, "enum": names })
+        });
+        reference_to(kind.full_name())
     }
 
     fn field(&mut self, message: &MessageDescriptor, field: &FieldDescriptor) -> Value {
         let mut schema = match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                let values = self.field(&entry, &entry.map_entry_value_field());
+                json!({ "type": "object", "additionalProperties": values })
+            }
             Kind::Message(inner) => self.reference(&inner),
-            Kind::Enum(inner) => enum_schema(&inner),
+            Kind::Enum(inner) => self.enum_reference(&inner),
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
             Kind::Bytes => json!({ "type": "string", "contentEncoding": "base64" }),
@@ -155,9 +168,8 @@ impl Schemas {
     }
 }
 
-fn enum_schema(kind: &EnumDescriptor) -> Value {
-    let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
-    json!({ "type": "string", "enum": names })
+fn reference_to(name: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
 /// The leading comment of a definition. `path` is its `SourceCodeInfo` location path.

@@ -64,7 +64,13 @@ fn every_method_without_a_request_stream_is_described() {
     let schemas = &document["components"]["schemas"];
     let run = &schemas["dagmar.v1.RunSummary"]["properties"];
     assert_eq!(run["submitTime"]["format"], "date-time");
-    assert_eq!(run["status"]["enum"][3], "RUN_STATUS_FAILED");
+    assert_eq!(run["status"]["$ref"], "#/components/schemas/dagmar.v1.RunStatus");
+    assert_eq!(schemas["dagmar.v1.RunStatus"]["enum"][3], "RUN_STATUS_FAILED");
+    // A map is an object, and its entries have no schema.
+    assert!(schemas.to_string().contains(r#""type":"object","additionalProperties":{"#));
+    for entry in POOL.as_ref().unwrap().all_messages().filter(|it| it.is_map_entry()) {
+        assert!(schemas[entry.full_name()].is_null(), "{}", entry.full_name());
+    }
     // Every reference resolves.
     let text = document.to_string();
     for part in text.split("#/components/schemas/").skip(1) {

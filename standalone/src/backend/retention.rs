@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
@@ -69,6 +70,10 @@ fn lock_catalog(store: &BlobStore, lock: fn(&File) -> io::Result<()>) -> Result<
 impl BlobSource for StandaloneBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.catalog()?.read(blob)
+    }
+
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        self.catalog()?.read_part(blob, range)
     }
 }
 

@@ -6,13 +6,14 @@ mod listing;
 mod namespace;
 
 use std::io::{Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 
 use dagmar_api::RunAccess as _;
 use dagmar_api::artifacts::{self, ArtifactChunks, ArtifactPages};
-use dagmar_common::data::{display_path, is_plain_path};
+use dagmar_common::data::{FileLocation, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::step_path::{format_step_reference, parse_step_path};
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
@@ -24,6 +25,11 @@ use crate::{RunBackend, Runs};
 
 /// An unread stream keeps a few chunks in memory.
 const CHUNK_BYTES: u64 = 256 << 10;
+/// A range of a larger file is read on its own. Verifying it would read the whole file, and a
+/// preview needs only a few ranges of a huge one.
+const VERIFIED_BYTES_MAX: u64 = 8 << 20;
+/// Such a range is read in parts of this size, each of which may be a request to an object store.
+const PART_BYTES: u64 = 2 << 20;
 /// The entries among which a misspelt path is searched.
 const SUGGESTION_CANDIDATES_MAX: usize = 20_000;
 
@@ -98,10 +104,17 @@ pub(crate) fn read<B: RunBackend>(
 ) -> Result<ArtifactChunks, Error> {
     let artifact = find(runs, &request.selector.unwrap_or_default())?;
     let (content, path) = (artifacts::stored_content(&artifact)?, PathBuf::from(&artifact.path));
+    let start = request.offset.min(content.size);
+    let length = request.length.unwrap_or(u64::MAX).min(content.size - start);
+    let is_large =
+        matches!(content.location, FileLocation::Blob) && content.size > VERIFIED_BYTES_MAX;
+    if is_large && (1..content.size).contains(&length) {
+        return Ok(read_range(runs.0.clone(), artifact, content.hash, start..start + length));
+    }
     let to_error = move |error| Error::storage("read", &path, &error);
     let mut file = ContentReader::new(&runs.0).open(&content)?;
-    file.seek(SeekFrom::Start(request.offset.min(content.size))).map_err(&to_error)?;
-    let (mut rest, mut artifact) = (file.take(request.length.unwrap_or(u64::MAX)), Some(artifact));
+    file.seek(SeekFrom::Start(start)).map_err(&to_error)?;
+    let (mut rest, mut artifact) = (file.take(length), Some(artifact));
     Ok(Box::new(std::iter::from_fn(move || {
         let (mut data, artifact) = (Vec::new(), artifact.take());
         match rest.by_ref().take(CHUNK_BYTES).read_to_end(&mut data) {
@@ -110,6 +123,24 @@ pub(crate) fn read<B: RunBackend>(
             Err(error) => Some(Err(to_error(error))),
         }
     })))
+}
+
+fn read_range(
+    source: impl BlobSource + Send + 'static,
+    artifact: v1::Artifact,
+    blob: Digest,
+    range: Range<u64>,
+) -> ArtifactChunks {
+    let (mut artifact, end) = (Some(artifact), range.end);
+    Box::new(range.step_by(PART_BYTES as usize).flat_map(move |start| {
+        let message = |data: &[u8]| {
+            Ok(v1::ReadArtifactResponse { artifact: artifact.take(), data: data.to_vec() })
+        };
+        match source.read_part(blob, start..end.min(start.saturating_add(PART_BYTES))) {
+            Ok(part) => part.chunks(CHUNK_BYTES as usize).map(message).collect(),
+            Err(error) => vec![Err(error)],
+        }
+    }))
 }
 
 impl Selection {

@@ -15,6 +15,7 @@ use dagmar_common::time::WallTime;
 
 use super::check_client_name;
 use crate::auth::hex;
+use crate::web::UrlSigner;
 
 /// The prefix of join tokens.
 const JOIN_TOKEN_PREFIX: &str = "dagmar1";
@@ -41,6 +42,7 @@ pub struct AdmittedMember {
 
 pub struct TokenIssuer {
     secret: hmac::Key,
+    pub url_signer: UrlSigner,
     path: PathBuf,
     /// The certified keys, by token nonce.
     used: Mutex<BTreeMap<String, Vec<String>>>,
@@ -66,7 +68,12 @@ impl TokenIssuer {
             used.entry(nonce.to_owned()).or_default().push(key.to_owned());
         }
         let secret = hmac::Key::new(hmac::HMAC_SHA256, &seed.0);
-        Ok(TokenIssuer { secret, path, used: Mutex::new(used) })
+        Ok(TokenIssuer {
+            secret,
+            url_signer: UrlSigner::new(&seed.0),
+            path,
+            used: Mutex::new(used),
+        })
     }
 
     /// The claims are in plain text, so whoever finds a token can see what it is for.

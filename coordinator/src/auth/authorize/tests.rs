@@ -85,6 +85,8 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/RetryRun               ..soa..
 /dagmar.v1.RunService/SubmitRun              ..soa..
 /dagmar.v1.RunService/WatchRun               .vsoa..
+/dagmar.v1.WebService/CreateArtifactUrl      .vsoa..
+/dagmar.v1.WebService/GetSession             .vsoa..
 /dagmar.v1.WorkerAdminService/DrainWorker    ...oa..
 /dagmar.v1.WorkerAdminService/GetQueue       .vsoa..
 /dagmar.v1.WorkerAdminService/ListWorkers    .vsoa..
@@ -211,6 +213,25 @@ fn downloads_are_authorized_like_logs() {
     let (download, logs) = ("/artifacts/r/out/a.csv", "/dagmar.v1.RunService/ReadLogs");
     assert_eq!(roles::required_access(download), roles::required_access(logs));
     assert!(roles::is_stream(download));
+}
+
+#[tokio::test]
+async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
+    let url = |creator: &str, created_at: WallTime| {
+        let (creator, created_at) = (creator.to_owned(), created_at.0);
+        let grant = web::ArtifactGrant { creator, created_at, ..Default::default() };
+        format!("/{}", tokens().url_signer.sign(&grant, "a.png".as_ref()))
+    };
+    let now = clock::wall();
+    assert_eq!(call(&url("anna", now), None, None).await, None);
+    for (url, expected) in [
+        (url("bob", now), "you were removed"),
+        (url("anna", WallTime(0)), "the URL expired"),
+        (url("anna", now) + "x", "not valid"),
+    ] {
+        let error = call(&url, Some(claims(Role::Admin, "c", now)), None).await.unwrap();
+        assert!(error.message.contains(expected), "{error}");
+    }
 }
 
 #[tokio::test]
