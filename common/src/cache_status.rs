@@ -4,6 +4,7 @@ use serde_json::json;
 
 use crate::lease::{OutputSource, OutputValue};
 use crate::output::OutputKind;
+use crate::record::NodeStatus;
 use crate::value::Value;
 
 /// Steps are given as references, such as `etl-7/load`. Reasons are for display only.
@@ -54,17 +55,33 @@ impl CacheStatus {
             CacheStatus::Hit { from } => {
                 (format!("cache hit: reused the result of {from}"), Vec::new())
             }
-            CacheStatus::Miss { since, reasons, not_stored } => {
-                let summary = match since {
-                    Some(since) => format!("cache miss: cannot reuse the result of {since}"),
-                    None if reasons.is_empty() => {
-                        "cache miss: no earlier run has a result for this step".to_owned()
-                    }
-                    None => "cache miss".to_owned(),
-                };
-                let not_stored = not_stored.iter().map(|reason| format!("not stored: {reason}"));
-                (summary, reasons.iter().cloned().chain(not_stored).collect())
+            CacheStatus::Miss { .. } => {
+                let (cause, details) = self.explain_miss();
+                (cause.map_or("cache miss".to_owned(), |it| format!("cache miss: {it}")), details)
             }
+        }
+    }
+
+    /// The cause of a miss, unless its details say everything, and those details.
+    pub fn explain_miss(&self) -> (Option<String>, Vec<String>) {
+        let CacheStatus::Miss { since, reasons, not_stored } = self else {
+            return (None, Vec::new());
+        };
+        let cause = match since {
+            Some(since) => Some(format!("cannot reuse the result of {since}")),
+            None => {
+                reasons.is_empty().then(|| "no earlier run has a result for this step".to_owned())
+            }
+        };
+        let not_stored = not_stored.iter().map(|reason| format!("not stored: {reason}"));
+        (cause, reasons.iter().cloned().chain(not_stored).collect())
+    }
+
+    /// Why a step with `cache` has no status.
+    pub fn explain_absence(status: NodeStatus) -> &'static str {
+        match status {
+            NodeStatus::Succeeded => "cache not used: the step ran without a lookup",
+            _ => "not cached: the step has not succeeded",
         }
     }
 

@@ -6,8 +6,6 @@ use clap::Args;
 use dagmar_api::collect_metrics;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
-use dagmar_common::host_environment::HostEnvironment;
-use dagmar_common::ids::Digest;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{RunLogEntry, RunState, RunSummary, display};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -31,6 +29,7 @@ use crate::session::{RunTarget, Session, print_json, print_lines};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+const COMMAND_LINES_MAX: usize = 20;
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
@@ -90,17 +89,13 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
     Ok(Exit::Success)
 }
 
-/// The environment of the selected step, from its part of the run log.
-fn step_environment(
-    session: &Session,
-    target: &RunTarget,
-    blob: Digest,
-) -> Result<Option<HostEnvironment>, Error> {
-    let path = format_step_path(target.path.as_deref().unwrap_or_default());
-    let request = v1::GetRunLogRequest { run_id: target.run.to_string(), path, attempt: 0 };
-    let text: String = session.service.run_log_json(request)?.collect::<Result<_, _>>()?;
-    let run_log: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-    Ok(HostEnvironment::from_json(&run_log["environments"][HostEnvironment::run_log_key(blob)]))
+fn command_lines(command: &str) -> Vec<String> {
+    let line = |(index, text): (usize, &str)| {
+        let label = if index == 0 { "command" } else { "" };
+        let text = if index == COMMAND_LINES_MAX { "…" } else { text };
+        format!("  {label:<12}{}", escaped(text)).trim_end().to_owned()
+    };
+    command.lines().take(COMMAND_LINES_MAX + 1).enumerate().map(line).collect()
 }
 
 fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
@@ -111,14 +106,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let mut steps = StepTable::new(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let (mut filter, mut attempts) = (target.filter(), Vec::new());
-    let (context, mut environment_blob, mut step_code) = (&run_log.record.context, None, None);
+    let (context, mut is_single_step, mut step_code) = (&run_log.record.context, false, None);
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = &entry
                 && target.path.as_deref() == Some(&*node.path)
             {
                 attempts = runs::attempts(node, screen);
-                environment_blob = HostEnvironment::named_in(&node.outputs);
+                is_single_step = node.frame_count == 0;
                 let attempt = target.attempt.map_or(node.attempts.last(), |it| node.attempt(it));
                 step_code = attempt
                     .and_then(|it| node.code_identity(context, &context.code_identities, it));
@@ -130,6 +125,11 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         })?;
     }
     filter.check_found(run)?;
+    let details = target.path.as_deref().filter(|_| is_single_step).map(|path| {
+        let (run_id, path) = (run.to_string(), format_step_path(path));
+        session.service.step(v1::GetStepRequest { run_id, path })
+    });
+    let details = details.transpose()?.unwrap_or_default();
 
     let origin = Origin {
         parameters: &run_log.record.initial_parameters,
@@ -138,6 +138,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         trigger: &context.describe_trigger(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
+    lines.extend(command_lines(&details.command));
     let result = runs::result(&run_log.record, &run_log.graph).filter(|_| target.path.is_none());
     lines.extend(result.map(|result| format!("  result      {result}")));
     if summary.ended_at.is_none()
@@ -157,9 +158,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     lines.extend(steps.lines(index.as_ref(), screen));
     lines.extend(attempts);
-    if let Some(blob) = environment_blob
-        && let Some(found) = step_environment(session, target, blob)?
-    {
+    if let Some(found) = details.environment.filter(|it| !it.system.is_empty()) {
         lines.extend([String::new(), environment::summary(&found)]);
     }
     if metrics.needs_logs() {

@@ -6,8 +6,8 @@ use clap::Args;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::NodeKind;
+use dagmar_common::record::RunState;
 use dagmar_common::record::json::StepIndex;
-use dagmar_common::record::{NodeStatus, RunState};
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::steps::find_step;
 
@@ -84,10 +84,9 @@ fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) ->
             Some(NodeKind::Task(task)) => graph.task(task),
             _ => return "not cached: only tasks are cached; name a step inside this one",
         };
-        match step.status {
-            _ if task.cache.is_none() => "not cached: the step does not set `cache: true`",
-            NodeStatus::Succeeded => "cache not used: the step ran without a lookup",
-            _ => "not cached: the step has not succeeded",
+        match task.cache {
+            Some(_) => CacheStatus::explain_absence(step.status),
+            None => "not cached: the step does not set `cache: true`",
         }
     };
     let (summary, details) = match &status {

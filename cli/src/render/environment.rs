@@ -1,16 +1,16 @@
 //! The environment of a step.
 
-use dagmar_common::host_environment::HostEnvironment;
+use dagmar_proto::v1;
 
 use super::text::escaped;
 
 /// One line without the packages, which the JSON run log lists.
-pub fn summary(environment: &HostEnvironment) -> String {
-    let mut text = format!("{}, {}", environment.os, environment.architecture);
-    if let Some(python) = &environment.python {
-        let count = python.packages.len();
+pub fn summary(environment: &v1::StepEnvironment) -> String {
+    let mut text = environment.system.clone();
+    if !environment.python.is_empty() {
+        let count = environment.packages.len();
         let plural = if count == 1 { "" } else { "s" };
-        text += &format!(", Python {} with {count} package{plural}", python.version);
+        text += &format!(", Python {} with {count} package{plural}", environment.python);
     }
     format!("  environment  {}", escaped(&text))
 }

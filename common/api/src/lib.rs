@@ -96,6 +96,9 @@ pub trait RunService: RunAccess {
     /// Finds the steps whose results differ between two runs, and the likely causes.
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error>;
 
+    /// Describes a step or a frame: its definition, and the code, inputs and environment it ran with.
+    fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error>;
+
     /// Streams a listing of the artifacts of a run or a step.
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error>;
 

@@ -531,6 +531,13 @@ impl RunService for Client {
         self.spool(blobs, spool_dir)
     }
 
+    fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
+        self.analyze(request, async |_, request| {
+            let rpc = v1::step_service_client::StepServiceClient::new(self.connection());
+            rpc.max_decoding_message_size(RESPONSE_BYTES_MAX).get_step(request).await
+        })
+    }
+
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
         self.analyze(request, async |mut rpc, request| rpc.get_lineage(request).await)
     }

@@ -21,6 +21,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use bincode::{Decode, Encode};
 use dagmar_common::ids::Digest;
 use outline::Outline;
+use ruff_python_ast::Stmt;
 
 /// A larger module has no fingerprint.
 pub const SOURCE_BYTES_MAX: u64 = 512 << 10;
@@ -97,6 +98,20 @@ pub fn fingerprints(
 /// None unless exactly one statement binds the name.
 pub fn definition(source: &[u8], name: &str) -> Option<Digest> {
     *Outline::of(source)?.definitions.get(name)?
+}
+
+/// The line of the last top-level `def` or `class` with this name, counting from 1.
+pub fn definition_line(source: &[u8], name: &str) -> Option<usize> {
+    let offset_of = |statement: &Stmt| {
+        let defined = match statement {
+            Stmt::FunctionDef(function) => &function.name,
+            Stmt::ClassDef(class) => &class.name,
+            _ => return None,
+        };
+        (defined.as_str() == name).then(|| defined.range.start().to_usize())
+    };
+    let offset = syntax::with_statements(source, |all| all.iter().rev().find_map(offset_of))??;
+    Some(source.get(..offset)?.split(|byte| *byte == b'\n').count())
 }
 
 /// None if the source is not available, and `Some(None)` if it cannot be parsed.

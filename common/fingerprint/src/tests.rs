@@ -394,3 +394,10 @@ fn a_definition_is_isolated_if_one_statement_binds_it() {
         assert_eq!(own(["# END", end]), None, "{end}");
     }
 }
+
+#[test]
+fn the_line_of_a_definition_is_that_of_its_name() {
+    let source = b"'''\ndef fit(): pass\n'''\n@task\nasync def fit():\n    def inner(): pass\nclass Model: pass\n";
+    let lines = ["fit", "Model", "inner"].map(|name| crate::definition_line(source, name));
+    assert_eq!(lines, [Some(5), Some(7), None]);
+}

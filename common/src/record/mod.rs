@@ -3,8 +3,10 @@
 mod approval;
 pub mod archive_format;
 pub mod artifacts;
+pub mod child_run;
 pub mod compare;
 pub mod display;
+pub mod error_line;
 pub mod eta;
 #[cfg(test)]
 mod fixture;
@@ -23,6 +25,7 @@ use std::sync::Arc;
 
 pub use approval::ApprovalDecision;
 use bincode::{Decode, Encode};
+pub use pipeline_description::step_settings;
 pub use run_log::{FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;

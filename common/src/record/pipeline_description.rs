@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::display;
+use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::graph::{
-    CachePolicy, CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind, SecretSource,
-    Shell, StepArgument, Task, TaskCommand,
+    CachePolicy, Composite, CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind,
+    PYTHON_PATH_VARIABLE, SecretSource, Shell, StepArgument, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;
@@ -83,6 +84,86 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
         }
     }
     steps
+}
+
+/// The keys of a step that are set, other than its command, under their names in a pipeline file.
+pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(String, String)> {
+    let (section, mut settings) = (graph.section(number), Vec::new());
+    let mut add = |key: &str, text: String| {
+        if !text.is_empty() {
+            settings.push((key.to_owned(), text));
+        }
+    };
+    let is_needed =
+        |other: &NodeNo| section.edges(*other).iter().any(|it| it == (EdgeKind::Needs, node));
+    let needs = section.nodes().filter(is_needed).map(|other| section.name(other));
+    add("needs", Vec::from_iter(needs).join(", "));
+    let handler = section.edges(node).iter().find(|(kind, _)| *kind == EdgeKind::OnFailure);
+    add("on_failure", handler.map_or("", |(_, target)| section.name(target)).to_owned());
+    describe_condition(graph, number, node, &mut add);
+    match section.kind(node) {
+        NodeKind::Task(index) => task_settings(graph.task(index), &mut add),
+        NodeKind::Composite(index) => composite_settings(graph.composite(index), &mut add),
+        NodeKind::Wait(index) => {
+            let wait = graph.wait(index);
+            wait.keys().into_iter().for_each(|(key, text)| add(key, text));
+            add("with", describe_arguments(wait.arguments()));
+        }
+        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
+    }
+    settings
+}
+
+fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
+    let script = TaskCommand::Script { text: String::new(), shell: Shell::default() };
+    let mut defaults = StepAttributes::new();
+    let plain = Task { function: Function::Process(script), ..Task::default() };
+    describe_task(&plain, &mut |key, text| _ = defaults.insert(key.to_owned(), text));
+    describe_task(task, &mut |key, text| match key.split_once(' ').unwrap_or((key, "")) {
+        _ if defaults.get(key) == Some(&text) => {}
+        ("variable", PINNED_IMAGE_VARIABLE | PYTHON_PATH_VARIABLE) => {}
+        ("variable", name) => add(&format!("env.{name}"), text),
+        ("catalog", name) => add(&format!("catalog.{name}"), text),
+        ("poll", name) => add(name, text),
+        ("image", _) => add("container", text),
+        ("interpreter", _) => add("python", text),
+        ("returns", _) => {
+            add(key, Vec::from_iter(task.returns.iter().map(|it| &*it.name)).join(", "))
+        }
+        // These come from the configuration or the code, and a plugin's options may be private.
+        ("command" | "executor" | "get_secret" | "source", _) => {}
+        _ => add(key, text),
+    });
+    add("pool", task.pool.clone().unwrap_or_default());
+    add("mutex", task.mutex.clone().unwrap_or_default());
+    add("keep", task.keep.join(", "));
+    add("varies", task.varies.join(", "));
+    if task.placement.priority != 0 {
+        add("priority", task.placement.priority.to_string());
+    }
+    let is_exclusive = task.guarantees.exclusive && task.mutex.is_none();
+    let flags = [("exclusive", is_exclusive), ("reuse", task.resident_function().is_some())];
+    flags
+        .into_iter()
+        .filter(|(_, is_set)| *is_set)
+        .for_each(|(key, _)| add(key, "true".to_owned()));
+}
+
+fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String)) {
+    describe_mode(&composite.mode, &mut |key, text| match key {
+        KIND_KEY => {}
+        "parameter" if composite.is_dynamic() => add("from", text),
+        _ => add(key, text),
+    });
+    if let CompositeMode::Map { index_as, .. } | CompositeMode::Loop { index_as, .. } =
+        &composite.mode
+    {
+        add("index_as", index_as.clone().unwrap_or_default());
+    }
+    add("max_parallel", composite.max_parallel().map(|max| max.to_string()).unwrap_or_default());
+    if composite.fail_fast {
+        add("fail_fast", "true".to_owned());
+    }
 }
 
 fn describe_edge(kind: EdgeKind, name: &str) -> String {

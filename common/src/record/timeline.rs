@@ -23,6 +23,18 @@ pub struct TimelineQuery {
     /// The number of rows to skip.
     pub offset: usize,
     pub limit: usize,
+    /// Requests the row of the composite or frame at `path` instead of its content.
+    pub only_self: bool,
+}
+
+impl TimelineQuery {
+    /// The path of the part to which the requested rows belong.
+    fn part(&self) -> &str {
+        if !self.only_self {
+            return &self.path;
+        }
+        self.path.rsplit_once('.').map_or("", |(parent, _)| parent)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,6 +94,7 @@ pub fn timeline<E>(
 /// Builds the rows of one part of a run from its entries.
 struct TimelineBuilder<'a> {
     query: &'a TimelineQuery,
+    part: &'a str,
     submitted_at: WallTime,
     /// The start of a retry: older attempts belong to an earlier generation. The first generation
     /// has no such limit, since the clocks of workers differ.
@@ -124,7 +137,7 @@ struct Level<'a> {
 
 impl<'a> TimelineBuilder<'a> {
     fn new(graph: &'a Graph, query: &'a TimelineQuery, record: &RunRecord) -> TimelineBuilder<'a> {
-        let path = &*query.path;
+        let path = query.part();
         let submitted_at = record.submitted_at;
         let generation_start =
             if record.generation == 0 { WallTime(i64::MIN) } else { submitted_at };
@@ -148,6 +161,7 @@ impl<'a> TimelineBuilder<'a> {
         let is_loop = composite.is_some_and(|number| graph.composite(number).is_loop());
         TimelineBuilder {
             query,
+            part: path,
             submitted_at,
             generation_start,
             levels,
@@ -191,12 +205,13 @@ impl<'a> TimelineBuilder<'a> {
 
     /// Adds a row, if it is on the page: a run can have a hundred thousand of them.
     fn add_row(&mut self, entry: RunLogEntry) {
-        let status = match &entry {
-            RunLogEntry::Node(node) => node.status,
-            RunLogEntry::Frame(frame) => frame.status,
+        let (path, status) = match &entry {
+            RunLogEntry::Node(node) => (&*node.path, node.status),
+            RunLogEntry::Frame(frame) => (&*frame.path, frame.status),
             RunLogEntry::Repeated(_) => return,
         };
-        let is_selected = self.query.statuses.is_empty() || self.query.statuses.contains(&status);
+        let is_selected = (self.query.statuses.is_empty() || self.query.statuses.contains(&status))
+            && (!self.query.only_self || path == self.query.path);
         let index = self.total.checked_sub(self.query.offset);
         let is_on_page = is_selected && index.is_some_and(|index| index < self.query.limit);
         self.total += usize::from(is_selected);
@@ -219,10 +234,8 @@ impl<'a> TimelineBuilder<'a> {
     /// Whether a path is that of a row: directly inside the part, or the part if it is a step.
     fn is_row(&self, path: &str) -> bool {
         match self.composite {
-            None if path == self.query.path => {
-                self.levels.last().is_some_and(|level| level.path != path)
-            }
-            _ => strip_ancestor(path, &self.query.path).is_some_and(|rest| !rest.contains('.')),
+            None if path == self.part => self.levels.last().is_some_and(|level| level.path != path),
+            _ => strip_ancestor(path, self.part).is_some_and(|rest| !rest.contains('.')),
         }
     }
 

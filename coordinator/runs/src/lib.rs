@@ -30,6 +30,7 @@ mod retention;
 pub mod retry;
 mod run_log_json;
 mod service;
+mod step_details;
 pub mod step_trace;
 pub mod steps;
 #[cfg(test)]

@@ -27,7 +27,7 @@ use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
     RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, remove, reproduce, resolve, retry,
-    run_log_json,
+    run_log_json, step_details,
 };
 
 /// The runs of a cluster or of a directory.
@@ -104,6 +104,10 @@ impl<B: RunBackend> RunService for Runs<B> {
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
         diff::diff(self, &request)
+    }
+
+    fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
+        step_details::get(self, &self.0, &request)
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {

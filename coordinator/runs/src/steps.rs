@@ -23,14 +23,16 @@ pub fn for_each_step(
 
 /// The step at a dot path.
 pub fn find_step(run_log: RunLog, path: &str) -> Result<NodeRecord, Error> {
-    let mut found = None;
-    for_each_step(run_log.entries, |step| {
-        if *step.path == *path {
-            found = Some(step);
+    for entry in run_log.entries {
+        let stop_at_step = &mut |entry| match entry {
+            RunLogEntry::Node(step) if *step.path == *path => Err(Box::new(step)),
+            _ => Ok(()),
+        };
+        if let Err(step) = unfold(entry?, stop_at_step) {
+            return Ok(*step);
         }
-        Ok(())
-    })?;
-    found.ok_or_else(|| no_such_step(&run_log.record.run_id, path))
+    }
+    Err(no_such_step(&run_log.record.run_id, path))
 }
 
 /// [`Graph::task_at`] for all steps of a run, without searching the graph for each.

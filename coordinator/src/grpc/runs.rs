@@ -21,6 +21,7 @@ use dagmar_proto::convert::{list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
+use dagmar_proto::v1::step_service_server::StepServiceServer;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -65,6 +66,11 @@ impl RunGrpc {
         DiagramServiceServer::new(RunGrpc::new(runs))
     }
 
+    /// The step service for the same runs.
+    pub fn step_server(runs: Arc<dyn RunService>) -> StepServiceServer<RunGrpc> {
+        StepServiceServer::new(RunGrpc::new(runs))
+    }
+
     /// Runs a query on the blocking pool.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
@@ -74,7 +80,7 @@ impl RunGrpc {
     }
 
     /// Runs a memory-intensive query. It keeps its permit until it ends, even if it is cancelled.
-    async fn analyze<T: Send + 'static>(
+    pub(super) async fn analyze<T: Send + 'static>(
         &self,
         query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {

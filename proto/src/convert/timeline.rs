@@ -26,6 +26,7 @@ pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, 
         statuses: statuses.map_err(|error| Error::new(Code::Usage, error.to_string()))?,
         offset: usize::try_from(request.offset).unwrap_or(usize::MAX),
         limit: limit.min(PAGE_SIZE_MAX) as usize,
+        only_self: request.only_self,
     })
 }
 
@@ -36,6 +37,7 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
         statuses: query.statuses.iter().map(|status| node_status_to_wire(*status)).collect(),
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         offset: query.offset as u64,
+        only_self: query.only_self,
     }
 }
 

@@ -14,8 +14,12 @@ fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
 }
 
 fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<String> {
-    let query =
-        TimelineQuery { path: path.to_owned(), statuses: statuses.to_vec(), limit: 10, offset: 0 };
+    let query = TimelineQuery {
+        path: path.to_owned(),
+        statuses: statuses.to_vec(),
+        limit: 10,
+        ..Default::default()
+    };
     let entries = fixture::run_log().into_iter().map(Ok::<_, ()>);
     let timeline = timeline(&graph(), record, entries, &query).unwrap();
     let time =

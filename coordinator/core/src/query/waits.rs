@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::context::{ParentRun, Partition, Submitter};
 use dagmar_common::graph::{BindError, Wait};
-use dagmar_common::record::display;
+use dagmar_common::record::{RunStatus, child_run, display};
 use dagmar_common::value::Value;
 
 use super::decision::DecisionKind;
@@ -80,7 +80,7 @@ impl RunRow {
             Some(Wait::Approval { .. }) => self.approval_prompt(row) + &timeout,
             Some(Wait::Duration(_) | Wait::Time(_)) => format!("waiting until {}", end?),
             Some(Wait::Run { pipeline, .. }) => match &active.child {
-                Some((_, child)) => format!("waiting for run {child}"),
+                Some((_, child)) => child_run::reason(child, RunStatus::Running),
                 None => format!("waiting to start a run of {pipeline}"),
             },
             None => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{NodeKind, PollPolicy, Wait};
 use dagmar_common::ids::{Fence, RunId, RunNo, WaitNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
-use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::record::{NodeStatus, RunStatus, child_run};
 use dagmar_common::time::{Span, WallTime};
 
 use crate::rules::RunTurn;
@@ -197,12 +197,12 @@ impl RunTurn<'_> {
     pub fn on_child_ended(&mut self, row: u32, status: RunStatus) {
         let child = self.run.waits.get_mut(&row).and_then(|wait| wait.child.take());
         let Some((_, child)) = child else { return };
-        let (status, verb) = match status {
-            RunStatus::Succeeded => (NodeStatus::Succeeded, "succeeded"),
-            RunStatus::Cancelled => (NodeStatus::Failed, "was cancelled"),
-            RunStatus::Failed | RunStatus::Running => (NodeStatus::Failed, "failed"),
+        let (status, child_status) = match status {
+            RunStatus::Succeeded => (NodeStatus::Succeeded, status),
+            RunStatus::Cancelled => (NodeStatus::Failed, status),
+            RunStatus::Failed | RunStatus::Running => (NodeStatus::Failed, RunStatus::Failed),
         };
-        self.end_wait(row, status, format!("run {child} {verb}"));
+        self.end_wait(row, status, child_run::reason(&child, child_status));
     }
 
     /// Corrects the times that are shown to users, after log time has stood still.

@@ -3,7 +3,7 @@
 pub mod download;
 pub mod lineage;
 mod listing;
-mod namespace;
+pub(crate) mod namespace;
 
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Component, Path, PathBuf};

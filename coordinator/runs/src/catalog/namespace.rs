@@ -198,7 +198,7 @@ impl StepPlace {
 }
 
 /// A large value counts, because only its text would show it.
-pub(super) fn may_hold_data(key: &str, value: &Value) -> bool {
+pub(crate) fn may_hold_data(key: &str, value: &Value) -> bool {
     OutputKind::Parameter.matches(key)
         && (data::references_in(value).next().is_some()
             || !large_value::references_in(value).is_empty())

@@ -6,7 +6,7 @@
 
 pub(crate) mod changes;
 pub mod plan;
-mod step_source;
+pub(crate) mod step_source;
 mod trace_check;
 pub mod written_files;
 

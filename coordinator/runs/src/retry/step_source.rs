@@ -49,7 +49,7 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
 
 /// The file of a module in the step's directory. If there is none, `sys.path` decides, so every
 /// file with that name counts.
-fn module_files(snapshot: &Tree, directory: &Path, module: &str) -> Vec<PathBuf> {
+pub(crate) fn module_files(snapshot: &Tree, directory: &Path, module: &str) -> Vec<PathBuf> {
     let stem = module.replace('.', "/");
     let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
     let mut nearest = names.iter().map(|name| directory.join(name));

@@ -183,11 +183,11 @@ pub(super) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
 }
 
 /// The working directory of a task, relative to the project unless it is absolute.
-pub(super) fn working_directory(task: &Task) -> PathBuf {
+pub(crate) fn working_directory(task: &Task) -> PathBuf {
     without_dots(Path::new(task.environment.working_dir.as_deref().unwrap_or_default()))
 }
 
-pub(super) fn without_dots(path: &Path) -> PathBuf {
+pub(crate) fn without_dots(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for component in path.components() {
         match component {

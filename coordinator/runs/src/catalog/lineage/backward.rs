@@ -5,18 +5,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use dagmar_api::artifacts::describe_layer;
-use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
-use dagmar_storage::trace::{FileState, Observation, Trace};
+use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
 
-use super::step_io::{Data, Inputs, RunSteps, hash_of, is_empty, item, value_item};
+use super::step_io::{Data, Inputs, Origin, Parameter, RunSteps, hash_of, is_empty, value_item};
 use super::{STEPS_MAX, Search, add_producer};
-use crate::environments;
-use crate::recorded_inputs::{PathOwner, if_available};
 
 const WANTED_MAX: usize = 500_000;
 
@@ -181,55 +177,22 @@ impl Backward<'_, '_> {
         &mut self,
         run: &RunSteps,
         index: usize,
-        Inputs { mut data, parameters }: Inputs,
+        inputs: Inputs,
         trace: Option<&Trace>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
-        if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
-            data.extend(self.search.reader.shared_inputs(blob)?.iter().cloned().map(Data::traced));
-        }
-        self.search.reader.charge(data.len());
         let (listed, mut items) = (self.search.response.steps.len(), Vec::new());
-        let (mut packages, mut system_files) = (BTreeSet::new(), 0);
-        for data in data {
-            let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
-            match PathOwner::of(&data.layer.path) {
-                PathOwner::Package { name, .. } if is_traced => _ = packages.insert(name),
-                PathOwner::PackageIndex | PathOwner::Python | PathOwner::System if is_traced => {
-                    system_files += 1;
+        for (item, origin) in self.search.reader.describe(run, index, inputs, trace)? {
+            let input = (listed, items.len());
+            items.push(item);
+            match origin {
+                Origin::Data(data) => self.want_file(run, input, &data),
+                Origin::Parameter(Parameter { name, provider: Some(provider), .. }) => {
+                    for task in run.tasks_behind(provider, &name).into_iter().take(STEPS_MAX) {
+                        self.values.entry(task).or_default().push((input, name.to_string()));
+                    }
                 }
-                _ => {
-                    self.want_file(run, (listed, items.len()), &data);
-                    items.push(data.to_item(&run.credentials));
-                }
+                Origin::Parameter(_) | Origin::Outside => {}
             }
-        }
-        for parameter in parameters {
-            let tasks = parameter.provider.map(|it| run.tasks_behind(it, &parameter.name));
-            for task in tasks.into_iter().flatten().take(STEPS_MAX) {
-                let wanted = ((listed, items.len()), parameter.name.to_string());
-                self.values.entry(task).or_default().push(wanted);
-            }
-            items.push(value_item(Kind::Value, &parameter.name, parameter.value.as_ref()));
-        }
-        let Some(trace) = trace else { return Ok(items) };
-        for input in &trace.inputs {
-            if matches!(input.observed, Observation::State(FileState::Credential(_))) {
-                let name = display_path(input.path.as_path());
-                items.push(item(Kind::CredentialFile, name, String::new()));
-            }
-        }
-        let addresses = trace.connections.iter();
-        items.extend(addresses.map(|it| item(Kind::Network, it.clone(), String::new())));
-        let environment =
-            environments::of_step(self.search.reader.source, &run.record, &run.steps[index]);
-        let environment = if_available(environment)?.flatten().unwrap_or_default();
-        for name in packages {
-            let version =
-                environment.python.as_ref().and_then(|it| it.packages.get(&name).cloned());
-            items.push(item(Kind::Package, name, version.unwrap_or_default()));
-        }
-        if system_files > 0 {
-            items.push(item(Kind::System, environment.os, format_count(system_files, "file")));
         }
         Ok(items)
     }

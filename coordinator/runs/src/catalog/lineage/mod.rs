@@ -11,8 +11,8 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use dagmar_api::RunService;
 use dagmar_api::artifacts::stored_content;
+use dagmar_api::{RunLog, RunService};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error, sanitize};
@@ -21,9 +21,10 @@ use dagmar_common::record::NodeRecord;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
+use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
 use dagmar_storage::{BlobSource, hash};
-use step_io::{Reader, RunSteps};
+use step_io::{Origin, Reader, RunSteps};
 
 use crate::recorded_inputs;
 
@@ -102,6 +103,39 @@ pub(crate) fn search(
         backward::search(&mut search, &runs, &request.run_id)?;
     }
     Ok(search.response)
+}
+
+/// Up to `limit` inputs of the step at a dot path, values first, and the number of the others. Their
+/// producers are looked for among the entries of `run_log`.
+pub(crate) fn inputs_of(
+    source: &dyn BlobSource,
+    run_log: RunLog,
+    path: &str,
+    trace: Option<&Trace>,
+    limit: usize,
+) -> Result<(Vec<v1::LineageItem>, usize), Error> {
+    let mut reader = Reader::new(source);
+    let Some(run) = reader.load(run_log)? else { return Ok(Default::default()) };
+    let Some(index) = run.steps.iter().position(|step| *step.path == *path) else {
+        return Ok(Default::default());
+    };
+    let inputs = reader.inputs(&run, index, trace)?;
+    let mut inputs = reader.describe(&run, index, inputs, trace)?;
+    inputs.sort_by_key(|(_, origin)| !matches!(origin, Origin::Parameter(_)));
+    let (omitted, artifacts) = (inputs.len().saturating_sub(limit), run.artifact_producers(index));
+    let items = inputs.into_iter().take(limit).map(|(mut item, origin)| {
+        let producer = match origin {
+            Origin::Data(data) if data.kind == v1::LineageItemKind::Artifact => {
+                artifacts.get(&(data.layer.path.clone(), data.hash())).copied()
+            }
+            Origin::Data(data) => data.provider,
+            Origin::Parameter(parameter) => parameter.provider,
+            Origin::Outside => None,
+        };
+        item.producers.extend(producer.map(|it| run.reference(it)));
+        item
+    });
+    Ok((items.collect(), omitted))
 }
 
 /// Newest first, with the token of the older ones.

@@ -1,6 +1,6 @@
 //! What each step of a run has read and written, from its record and its trace.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::compare::describe_value;
+use dagmar_common::record::display::format_count;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
@@ -24,7 +25,10 @@ use dagmar_storage::trace::{FileState, Input, KeyPart, Observation, SharedInputs
 use dagmar_storage::tree::{Layer, LayerContent, Tree};
 
 use crate::catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
-use crate::recorded_inputs::{CredentialPaths, given_values, if_available, initial_value};
+use crate::environments;
+use crate::recorded_inputs::{
+    CredentialPaths, PathOwner, given_values, if_available, initial_value,
+};
 
 /// The steps of one run are held in memory.
 const RUN_STEPS_MAX: usize = 250_000;
@@ -76,6 +80,14 @@ pub(super) struct Inputs {
     pub parameters: Vec<Parameter>,
 }
 
+/// What a listed input stands for.
+pub(super) enum Origin {
+    Data(Data),
+    Parameter(Parameter),
+    /// Something that no step produces, such as a package.
+    Outside,
+}
+
 /// The files and directories in a value.
 #[derive(Default)]
 struct ValueData {
@@ -116,6 +128,20 @@ impl RunSteps {
             outputs.any(|(key, found)| **key == *name && value.is_none_or(|value| value == found))
         };
         earlier.iter().rev().take(WRITERS_MAX).copied().find(is_match)
+    }
+
+    /// The last task before `index` that has put each artifact, by its path and its hash.
+    pub fn artifact_producers(&self, index: usize) -> HashMap<(PathBuf, Digest), usize> {
+        let mut producers = HashMap::new();
+        for (at, step) in self.steps[..index].iter().enumerate().filter(|it| it.1.frame_count == 0)
+        {
+            for artifact in artifacts_in(&step.outputs) {
+                let layer = Layer::from(&artifact);
+                let hash = hash_of(&layer);
+                producers.insert((layer.path, hash), at);
+            }
+        }
+        producers
     }
 
     /// The tasks that have returned a parameter: a provider itself, or the steps inside it.
@@ -368,6 +394,54 @@ impl<'a> Reader<'a> {
         inputs.data.extend(artifacts_got(&run.graph, step));
         add_traced(&mut inputs.data, trace.iter().flat_map(|it| &it.inputs).filter_map(read_file));
         Ok(inputs)
+    }
+
+    /// Lists all inputs of a step. The files of packages and of the system are summarized.
+    pub fn describe(
+        &mut self,
+        run: &RunSteps,
+        index: usize,
+        Inputs { mut data, parameters }: Inputs,
+        trace: Option<&Trace>,
+    ) -> Result<Vec<(v1::LineageItem, Origin)>, Error> {
+        if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
+            data.extend(self.shared_inputs(blob)?.iter().cloned().map(Data::traced));
+        }
+        self.charge(data.len());
+        let (mut items, mut packages, mut system_files) = (Vec::new(), BTreeSet::new(), 0);
+        for data in data {
+            let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
+            match PathOwner::of(&data.layer.path) {
+                PathOwner::Package { name, .. } if is_traced => _ = packages.insert(name),
+                PathOwner::PackageIndex | PathOwner::Python | PathOwner::System if is_traced => {
+                    system_files += 1;
+                }
+                _ => items.push((data.to_item(&run.credentials), Origin::Data(data))),
+            }
+        }
+        for parameter in parameters {
+            let item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
+            items.push((item, Origin::Parameter(parameter)));
+        }
+        let Some(trace) = trace else { return Ok(items) };
+        let mut add = |kind, name, value| items.push((item(kind, name, value), Origin::Outside));
+        for input in &trace.inputs {
+            if matches!(input.observed, Observation::State(FileState::Credential(_))) {
+                add(Kind::CredentialFile, display_path(input.path.as_path()), String::new());
+            }
+        }
+        trace.connections.iter().for_each(|it| add(Kind::Network, it.clone(), String::new()));
+        let environment = environments::of_step(self.source, &run.record, &run.steps[index]);
+        let environment = if_available(environment)?.flatten().unwrap_or_default();
+        for name in packages {
+            let version =
+                environment.python.as_ref().and_then(|it| it.packages.get(&name).cloned());
+            add(Kind::Package, name, version.unwrap_or_default());
+        }
+        if system_files > 0 {
+            add(Kind::System, environment.os, format_count(system_files, "file"));
+        }
+        Ok(items)
     }
 
     /// The files and directories in the outputs of a step, or in the parameters of a run.

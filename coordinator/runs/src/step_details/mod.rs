@@ -1,0 +1,298 @@
+//! One step or frame: its definition, and the code, inputs and environment with which it ran.
+//!
+//! The web UI polls this, so the step's record comes from the timeline, which is computed where the
+//! run is. The entries of a large run are not transferred.
+
+mod sources;
+
+use dagmar_api::{RunLog, RunService, no_such_step};
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::error::{Error, shell_quote};
+use dagmar_common::graph::{Function, Graph, NodeKind, StepKind, Task, TaskCommand};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::error_line::error_line;
+use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
+use dagmar_common::record::{
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, child_run, step_settings,
+};
+use dagmar_common::step_path::parse_step_path;
+use dagmar_proto::v1;
+use dagmar_storage::BlobSource;
+use dagmar_storage::trace::Trace;
+
+use crate::catalog::lineage;
+use crate::catalog::namespace::may_hold_data;
+use crate::recorded_inputs::{if_available, initial_value};
+use crate::steps::find_step;
+use crate::{environments, images};
+
+const COMMAND_CHARS_MAX: usize = 64 << 10;
+const SETTINGS_MAX: usize = 200;
+const SETTING_CHARS_MAX: usize = 2_000;
+const INPUTS_MAX: usize = 1_000;
+const PACKAGES_MAX: usize = 5_000;
+/// A larger run is not searched for the steps that have produced an input.
+const SEARCHED_STEPS_MAX: u64 = 2_000;
+
+pub(crate) fn get(
+    service: &dyn RunService,
+    blobs: &dyn BlobSource,
+    request: &v1::GetStepRequest,
+) -> Result<v1::GetStepResponse, Error> {
+    let (run, path) = (check_run_id(&request.run_id)?, parse_step_path(&request.path)?);
+    // The row comes first, so that the graph has its step even if that has just been generated.
+    let row = row_at(service, &run, &path)?;
+    let run_log = service.run_log(&run)?;
+    let graph = run_log.decode_graph()?;
+    let row = match row {
+        Some(row) => row,
+        None => {
+            unreached_row(service, &run, &graph, &path)?.ok_or_else(|| no_such_step(&run, &path))?
+        }
+    };
+    let mut response = v1::GetStepResponse {
+        summary: Some((&service.summary(&run)?).into()),
+        row: Some((&row).into()),
+        ..Default::default()
+    };
+    let Some(last) = graph.resolve_path(&path).and_then(|mut all| all.pop()) else {
+        if is_frame(&path) {
+            response.set_kind(v1::StepKind::Frame);
+        }
+        return Ok(response);
+    };
+    let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
+    response.set_kind(kind_to_wire(kind));
+    response.description =
+        graph.step_description(last.section, last.node).unwrap_or_default().to_owned();
+    let settings = step_settings(&graph, last.section, last.node).into_iter().take(SETTINGS_MAX);
+    response.settings = settings
+        .map(|(name, value)| v1::StepSetting { name, value: shorten(value, SETTING_CHARS_MAX) })
+        .collect();
+    let context = &run_log.record.context;
+    let code = match step.attempts.last() {
+        Some(attempt) => step.code_identity(context, &context.code_identities, attempt),
+        None => context.identity_of(step.code_snapshot(context, None)),
+    };
+    response.code = code.cloned();
+    if let NodeKind::Task(task) = graph.section(last.section).kind(last.node) {
+        let task = TaskStep { service, blobs, graph: &graph, task: graph.task(task), step };
+        task.describe(run_log, &mut response)?;
+    } else if kind == StepKind::Run {
+        response.child_run_id =
+            child_run::named_in(&step.reason).map(|it| it.to_string()).unwrap_or_default();
+    } else if kind == StepKind::Approval && step.has_result_without_attempt() {
+        response.approval = find_step(run_log, &path)?.approval.as_deref().map(Into::into);
+    }
+    Ok(response)
+}
+
+fn row_at(service: &dyn RunService, run: &RunId, path: &str) -> Result<Option<TimelineRow>, Error> {
+    let query =
+        TimelineQuery { path: path.to_owned(), only_self: true, limit: 1, ..Default::default() };
+    Ok(service.timeline(run, &query)?.rows.pop())
+}
+
+/// A dot path alternates between steps and frames.
+fn is_frame(path: &str) -> bool {
+    path.matches('.').count() % 2 == 1
+}
+
+/// The paths of the frames that a path leads through or ends at, outermost first.
+fn frame_paths(path: &str) -> Vec<&str> {
+    let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
+    ends.skip(1).step_by(2).map(|end| &path[..end]).collect()
+}
+
+/// The row for a path whose frame has not been opened. None if the run cannot have that path.
+fn unreached_row(
+    service: &dyn RunService,
+    run: &RunId,
+    graph: &Graph,
+    path: &str,
+) -> Result<Option<TimelineRow>, Error> {
+    let kind_at = |path: &str| {
+        let last = graph.resolve_path(path)?.pop()?;
+        Some(graph.section(last.section).kind(last.node))
+    };
+    let is_step = kind_at(path).is_some_and(|kind| !kind.is_terminal());
+    if !(is_step || is_frame(path) && graph.may_contain(path)) {
+        return Ok(None);
+    }
+    for (outer, key) in frame_paths(path).into_iter().rev().filter_map(|it| it.rsplit_once('.')) {
+        let Some(NodeKind::Composite(composite)) = kind_at(outer) else { return Ok(None) };
+        let Some(row) = row_at(service, run, outer)? else { continue };
+        let (composite, has_ended) = (graph.composite(composite), row.status.has_ended());
+        let is_counted =
+            row.frame_count > 0 && (composite.is_map() || composite.is_loop() && has_ended);
+        if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
+            return Ok(None);
+        }
+        let (status, reason) = if has_ended {
+            (NodeStatus::Skipped, "not reached")
+        } else {
+            (NodeStatus::Waiting, "")
+        };
+        return Ok(Some(TimelineRow {
+            path: path.into(),
+            status,
+            reason: reason.into(),
+            ..Default::default()
+        }));
+    }
+    Ok(None)
+}
+
+fn record_of(row: TimelineRow) -> NodeRecord {
+    let TimelineRow { path, status, reason, attempts, outputs, frame_count, .. } = row;
+    let (end_index, exported, approval) = Default::default();
+    NodeRecord {
+        path,
+        status,
+        reason,
+        attempts,
+        end_index,
+        outputs,
+        exported,
+        frame_count,
+        approval,
+    }
+}
+
+fn kind_to_wire(kind: StepKind) -> v1::StepKind {
+    match kind {
+        StepKind::Command => v1::StepKind::Command,
+        StepKind::Python => v1::StepKind::Python,
+        StepKind::Notebook => v1::StepKind::Notebook,
+        StepKind::Approval => v1::StepKind::Approval,
+        StepKind::Wait => v1::StepKind::Wait,
+        StepKind::Run => v1::StepKind::Run,
+        StepKind::Stub => v1::StepKind::Stub,
+        StepKind::Map => v1::StepKind::Map,
+        StepKind::Loop => v1::StepKind::Loop,
+        StepKind::Group => v1::StepKind::Group,
+    }
+}
+
+fn shorten(mut text: String, chars_max: usize) -> String {
+    if let Some((end, _)) = text.char_indices().nth(chars_max) {
+        text.replace_range(end.., "…");
+    }
+    text
+}
+
+struct TaskStep<'a> {
+    service: &'a dyn RunService,
+    blobs: &'a dyn BlobSource,
+    graph: &'a Graph,
+    task: &'a Task,
+    step: NodeRecord,
+}
+
+impl TaskStep<'_> {
+    fn describe(&self, run_log: RunLog, response: &mut v1::GetStepResponse) -> Result<(), Error> {
+        let step = &self.step;
+        let trace = Trace::named_in(&step.outputs).map(|blob| Trace::load(self.blobs, blob));
+        let trace = if_available(trace.transpose())?.flatten();
+        let complete_trace = trace.as_ref().filter(|trace| trace.is_complete());
+        response.traced = complete_trace.is_some();
+        response.command = shorten(self.command(), COMMAND_CHARS_MAX);
+        response.sources = sources::of_task(self, &run_log.record, complete_trace)?;
+        response.environment = self.environment(&run_log.record)?;
+        response.cache = self.cache();
+        if let Some(attempt) = step.attempts.last().filter(|_| step.status == NodeStatus::Failed) {
+            response.error_line = error_line(&attempt.last_lines).to_owned();
+        }
+        if step.deciding_attempt().is_some() || trace.is_some() {
+            let run_log = self.with_relevant_entries(run_log)?;
+            let (inputs, omitted) =
+                lineage::inputs_of(self.blobs, run_log, &step.path, trace.as_ref(), INPUTS_MAX)?;
+            (response.inputs, response.omitted_input_count) = (inputs, omitted as u64);
+        }
+        Ok(())
+    }
+
+    fn command(&self) -> String {
+        let Function::Process(command) = &self.task.function else { return String::new() };
+        match command {
+            TaskCommand::Argv(argv) => {
+                Vec::from_iter(argv.iter().map(|it| shell_quote(it))).join(" ")
+            }
+            TaskCommand::Script { text, .. } => text.clone(),
+            TaskCommand::Python(function) => function.path.clone(),
+            TaskCommand::Notebook(notebook) => notebook.path.clone(),
+        }
+    }
+
+    fn environment(&self, record: &RunRecord) -> Result<Option<v1::StepEnvironment>, Error> {
+        let mut environment = v1::StepEnvironment::default();
+        if let Some(host) = environments::of_step(self.blobs, record, &self.step)? {
+            let python = host.python.unwrap_or_default();
+            environment.system = format!("{}, {}", host.os, host.architecture);
+            environment.python = python.version;
+            environment.packages = python.packages.into_iter().take(PACKAGES_MAX).collect();
+        }
+        environment.image = match (&self.task.environment.container, images::image_of(&self.step)) {
+            (Some(name), Some(digest)) if !name.contains('@') && !digest.contains('@') => {
+                format!("{name}@{digest}")
+            }
+            (_, digest) => digest.unwrap_or_default(),
+        };
+        Ok((environment != v1::StepEnvironment::default()).then_some(environment))
+    }
+
+    fn cache(&self) -> Option<v1::CacheLookup> {
+        if self.task.cache.is_none() || !self.step.status.has_ended() {
+            return None;
+        }
+        let reasons = match CacheStatus::find(&self.step.outputs) {
+            Some(CacheStatus::Hit { from }) => {
+                let (run_id, step) = from.split_once('/').unwrap_or((&from, ""));
+                let (run_id, step) = (run_id.to_owned(), step.to_owned());
+                return Some(v1::CacheLookup { is_hit: true, run_id, step, reasons: Vec::new() });
+            }
+            Some(miss) => {
+                let (cause, details) = miss.explain_miss();
+                cause.into_iter().chain(details).collect()
+            }
+            None => vec![CacheStatus::explain_absence(self.step.status).to_owned()],
+        };
+        Some(v1::CacheLookup { reasons, ..Default::default() })
+    }
+
+    /// Reduces the log of a large run to this step, and the frames whose labels select its files.
+    fn with_relevant_entries(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
+        let (record, step) = (&run_log.record, &self.step);
+        if record.counts.total() <= SEARCHED_STEPS_MAX {
+            return Ok(run_log);
+        }
+        let holds_data = |name: &str| {
+            let given = step.attempts.last().and_then(|attempt| attempt.parameter(name));
+            given.or(initial_value(record, name)).is_some_and(|value| may_hold_data(name, value))
+        };
+        let mut entries = vec![RunLogEntry::Node(step.clone())];
+        let composites = self.graph.composites_around(&step.path);
+        for (composite, frame) in composites.into_iter().zip(frame_paths(&step.path)) {
+            if composite.items().is_some_and(|items| items.source_names().any(holds_data))
+                && let Some(row) = row_at(self.service, &record.run_id, frame)?
+            {
+                let TimelineRow { path, label, status, .. } = row;
+                entries.push(RunLogEntry::Frame(FrameRecord { path, label, status }));
+            }
+        }
+        run_log.entries = Box::new(entries.into_iter().map(Ok));
+        Ok(run_log)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_leads_through_its_frames() {
+        assert_eq!(frame_paths("a"), [""; 0]);
+        assert_eq!(frame_paths("a.1.b"), ["a.1"]);
+        assert_eq!(frame_paths("a.1.b.left"), ["a.1", "a.1.b.left"]);
+    }
+}

@@ -1,0 +1,178 @@
+//! The recorded files with the code of a task.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::data::{FileContent, display_path};
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Function, PYTHON_PATH_VARIABLE, Task, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::RunRecord;
+use dagmar_fingerprint::definition_line;
+use dagmar_proto::v1;
+use dagmar_storage::BlobSource;
+use dagmar_storage::credential_files::{is_credential_text, is_password_text, is_private_state};
+use dagmar_storage::trace::{Observation, Trace, TracedPath};
+use dagmar_storage::tree::{ContentReader, Tree};
+
+use super::TaskStep;
+use crate::recorded_inputs::{self, CredentialPaths, if_available};
+use crate::retry::step_source::module_files;
+use crate::retry::written_files::{without_dots, working_directory};
+
+const SOURCES_MAX: usize = 5;
+const SOURCE_BYTES_MAX: u64 = 256 << 10;
+/// How many words of a command are looked up, and how many files are opened to find texts.
+const WORDS_MAX: usize = 2_000;
+const OPENED_FILES_MAX: usize = 20;
+
+/// `trace` must be complete.
+pub(super) fn of_task(
+    TaskStep { blobs, graph, task, step, .. }: &TaskStep<'_>,
+    record: &RunRecord,
+    trace: Option<&Trace>,
+) -> Result<Vec<v1::SourceFile>, Error> {
+    let Function::Process(command) = &task.function else { return Ok(Vec::new()) };
+    let load = |root: Option<Digest>| {
+        let tree = root.map(|root| Tree::load_root(*blobs, root)).transpose();
+        if_available(tree).map(|tree| tree.flatten().unwrap_or_default())
+    };
+    let snapshot = load(recorded_inputs::snapshot(record, Some(step)))?;
+    let (paths, definition) = match command {
+        TaskCommand::Argv(argv) => (named_paths(task, argv.iter().map(String::as_str)), None),
+        TaskCommand::Script { text, .. } => (named_paths(task, [text.as_str()]), None),
+        TaskCommand::Python(function) => {
+            let Some((module, name)) = function.module_and_name() else { return Ok(Vec::new()) };
+            (Vec::from_iter(module_path(task, module, &snapshot, trace)), Some(name))
+        }
+        TaskCommand::Notebook(_) => return Ok(Vec::new()),
+    };
+    // A file that was edited after the snapshot is stored with the trace.
+    let edited = load(trace.and_then(|trace| trace.input_files))?;
+    let credentials = CredentialPaths::of([*graph]);
+    let files = paths.iter().filter_map(|path| {
+        // Links are not followed, because they can lead to credential files.
+        let mut versions =
+            [&snapshot, &edited].into_iter().filter_map(|it| it.get(path)?.content());
+        let content = versions
+            .find(|it| trace.is_none_or(|trace| read_hash(trace, path) == Some(it.hash)))?;
+        (!credentials.contains(path) && !is_private_state(path)).then_some((path, content))
+    });
+    let mut sources = Vec::new();
+    for (path, content) in files.take(OPENED_FILES_MAX) {
+        let Some(text) = read_text(*blobs, path, content)? else { continue };
+        if is_credential_text(&text) || is_password_text(path, &text) {
+            continue;
+        }
+        let line = definition.and_then(|name| definition_line(text.as_bytes(), name));
+        let (line, is_truncated) = (line.unwrap_or(0) as u32, content.size > SOURCE_BYTES_MAX);
+        sources.push(v1::SourceFile { path: display_path(path), text, line, is_truncated });
+        if sources.len() == SOURCES_MAX {
+            break;
+        }
+    }
+    Ok(sources)
+}
+
+/// The distinct words of a command, as paths in the project.
+fn named_paths<'a>(task: &Task, texts: impl IntoIterator<Item = &'a str>) -> Vec<PathBuf> {
+    let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
+    // An argument of a program may be a path with spaces, or a script.
+    let words =
+        texts.into_iter().flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
+    let (directory, mut paths) = (working_directory(task), Vec::new());
+    let mut seen = std::collections::HashSet::new();
+    for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
+        let path = without_dots(&directory.join(word));
+        if seen.insert(path.clone()) {
+            paths.push(path);
+        }
+    }
+    paths
+}
+
+/// The file that Python imports for a module.
+fn module_path(
+    task: &Task,
+    module: &str,
+    snapshot: &Tree,
+    trace: Option<&Trace>,
+) -> Option<PathBuf> {
+    let directory = working_directory(task);
+    let mut found = module_files(snapshot, &directory, module);
+    found.retain(|path| trace.is_none_or(|trace| read_hash(trace, path).is_some()));
+    if found.len() <= 1 {
+        return found.pop();
+    }
+    let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
+    let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"].into_iter().filter_map(variable);
+    let stem = module.replace('.', "/");
+    let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
+    search_paths.flat_map(|(_, dirs)| dirs.split(':')).take(WORDS_MAX).find_map(|dir| {
+        let mut paths = names.iter().map(|name| without_dots(&directory.join(dir).join(name)));
+        paths.find(|path| snapshot.get(path).is_some())
+    })
+}
+
+/// The hash of the content that a step has read at a path.
+fn read_hash(trace: &Trace, path: &Path) -> Option<Digest> {
+    let path = TracedPath::new(path);
+    let inputs = &trace.inputs[trace.inputs.partition_point(|input| input.path < path)..];
+    inputs.iter().take_while(|input| input.path == path).find_map(|input| match &input.observed {
+        Observation::Module(hash) => Some(*hash),
+        Observation::State(state) => state.hash(),
+        _ => None,
+    })
+}
+
+/// The start of a file. None if it is binary or not stored.
+fn read_text(
+    blobs: &dyn BlobSource,
+    path: &Path,
+    content: &FileContent,
+) -> Result<Option<String>, Error> {
+    if !content.is_available() {
+        return Ok(None);
+    }
+    let Some(file) = if_available(ContentReader::new(blobs).open(content))? else {
+        return Ok(None);
+    };
+    let mut bytes = Vec::new();
+    file.take(SOURCE_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .map_err(|error| Error::storage("read", path, &error))?;
+    // The limit may have cut a character.
+    if let Err(error) = str::from_utf8(&bytes)
+        && error.error_len().is_none()
+    {
+        bytes.truncate(error.valid_up_to());
+    }
+    Ok(String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')))
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::data::FileLocation;
+    use dagmar_storage::tree::Entry;
+
+    use super::*;
+
+    #[test]
+    fn the_words_of_a_command_are_relative_to_its_directory() {
+        let mut task = Task::default();
+        task.environment.working_dir = Some("jobs".to_owned());
+        let paths = named_paths(&task, ["./a.sh --sql='../b.sql'<c|./a.sh"]);
+        assert_eq!(paths[1..], ["jobs/a.sh", "jobs/--sql", "b.sql", "jobs/c"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn the_search_path_decides_between_modules_of_one_name() {
+        let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
+        let content = FileContent { hash, size: 1, is_executable: false, location };
+        let files = ["old/steps.py", "src/steps.py"].map(|it| Entry::file(it, content.clone()));
+        let (snapshot, mut task) = (Tree::new(files.into()).unwrap(), Task::default());
+        assert_eq!(module_path(&task, "steps", &snapshot, None), None);
+        task.environment.env.push((PYTHON_PATH_VARIABLE.to_owned(), "lib:./src".to_owned()));
+        assert_eq!(module_path(&task, "steps", &snapshot, None), Some("src/steps.py".into()));
+    }
+}
