@@ -12,6 +12,7 @@ const FILES: [&str; 15] = [
     "dagmar/v1/inspect.proto",
     "dagmar/v1/run.proto",
     "dagmar/v1/diagram.proto",
+    "dagmar/v1/step.proto",
     "dagmar/v1/pipeline.proto",
     "dagmar/v1/worker.proto",
     "dagmar/v1/pool.proto",
