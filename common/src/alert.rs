@@ -7,6 +7,7 @@ use bincode::{Decode, Encode};
 use crate::graph::Partitioning;
 use crate::ids::RunId;
 use crate::partition::{Calendar, PartitionNo};
+use crate::record::error_line::error_line;
 use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
 
@@ -67,7 +68,7 @@ pub enum AlertSubject {
 pub struct StepFailures {
     /// Dot paths.
     pub steps: Vec<String>,
-    /// The last line of output of the first step, or else the reason for its failure.
+    /// The error line of the first step, or else the reason for its failure.
     pub error: String,
 }
 
@@ -115,19 +116,18 @@ impl StepFailures {
             steps.extend(composite);
         }
         StepFailures {
-            error: steps.first().map(error_line).unwrap_or_default(),
+            error: steps.first().map(error_of).unwrap_or_default(),
             steps: steps.iter().map(|step| truncated(&step.path)).collect(),
         }
     }
 }
 
-fn error_line(step: &NodeRecord) -> String {
+fn error_of(step: &NodeRecord) -> String {
     let attempt = step.attempts.last();
-    let mut lines = attempt.into_iter().flat_map(|attempt| attempt.last_lines.lines());
-    match (lines.rfind(|line| !line.trim().is_empty()), attempt) {
-        (Some(line), _) => truncated(line.trim()),
-        (None, Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
-        (None, _) => truncated(&step.reason),
+    match (attempt.map_or("", |attempt| error_line(&attempt.last_lines)), attempt) {
+        ("", Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
+        ("", _) => truncated(&step.reason),
+        (line, _) => truncated(line),
     }
 }
 

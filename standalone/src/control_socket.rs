@@ -119,7 +119,8 @@ fn serve(
         let (draining, drain_started) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
             .add_service(RunGrpc::server(runs.clone()))
-            .add_service(RunGrpc::diagram_server(runs))
+            .add_service(RunGrpc::diagram_server(runs.clone()))
+            .add_service(RunGrpc::step_server(runs))
             .serve_with_incoming_shutdown(
                 ReceiverStream::new(connections).filter_map(accept_own_user),
                 async move {

@@ -112,7 +112,9 @@ impl UiBackend for Client {
 }
 
 fn run_routes(runs: Arc<dyn RunService>) -> Routes {
-    Routes::new(RunGrpc::server(runs.clone())).add_service(RunGrpc::diagram_server(runs))
+    Routes::new(RunGrpc::server(runs.clone()))
+        .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(RunGrpc::step_server(runs))
 }
 
 /// Accepts only requests with this server's token, which other users of the machine do not have.

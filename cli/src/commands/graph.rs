@@ -11,7 +11,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
 use dagmar_common::record::watch::LogQuery;
 use dagmar_common::record::{NodeStatus, RunSummary};
-use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
+use dagmar_diagram::{StepStates, dot, draw, json, mermaid, timeline_svg};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
@@ -111,10 +111,10 @@ fn write(
     title: &str,
 ) -> Result<(), Failure> {
     match format {
-        GraphFormat::Svg => out.write_all(draw(graph, entries, SvgLinks::None)?.as_bytes())?,
+        GraphFormat::Svg => out.write_all(draw(graph, entries)?.as_bytes())?,
         GraphFormat::Html => {
             html_report::begin(out, title)?;
-            html_report::diagram(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
+            html_report::diagram(out, "Steps", &draw(graph, entries)?)?;
             html_report::end(out)?;
         }
         GraphFormat::Mermaid => {
@@ -206,7 +206,7 @@ fn write_report(
     html_report::reasons(out, &service.explain(run, None)?)?;
     html_report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
     // A graph that is too large to draw is omitted.
-    if let Ok(graph) = draw(&graph, run_log.entries, SvgLinks::None) {
+    if let Ok(graph) = draw(&graph, run_log.entries) {
         html_report::diagram(out, "Steps", &graph)?;
     }
     write_output(service, run, out)?;

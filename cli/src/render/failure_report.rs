@@ -1,14 +1,14 @@
 //! The report of a failed run in about 15 lines: failed steps, last lines, next command.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use dagmar_common::error::shell_quote;
+use dagmar_common::record::failures::{FailedStep, FailureFinder};
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
 use dagmar_common::step_path::format_step_path;
 
 use super::Screen;
-use super::map_items::{Items, is_below};
+use super::map_items::Items;
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
 
 /// Failed steps that are listed.
@@ -23,70 +23,51 @@ type WrappedLine = Vec<String>;
 /// Collects the first failed steps of a run log, and counts the rest.
 #[derive(Debug, Default)]
 pub struct Failures {
-    shown: Vec<FailedStep>,
+    finder: FailureFinder,
+    shown: Vec<NamedStep>,
     count: u64,
-    first_composite: Option<FailedStep>,
     /// The first map that has succeeded although items failed.
-    first_tolerant: Option<FailedStep>,
-    /// The path of the latest such map that is not inside another.
-    tolerant_path: Option<Arc<str>>,
+    first_tolerant: Option<NamedStep>,
     items: Items,
 }
 
 #[derive(Debug)]
-struct FailedStep {
+struct NamedStep {
     /// The step's path with the text of its item.
     name: String,
     node: NodeRecord,
-    /// Inside a map whose `allow_failures` covers it.
+    /// Inside a composite that has succeeded nevertheless.
     is_allowed: bool,
 }
 
 impl Failures {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
-        match entry {
-            RunLogEntry::Node(node) => self.push_node(node, 1, || node.clone()),
-            RunLogEntry::Frame(_) => {}
-            RunLogEntry::Repeated(repeated) => {
-                for node in &repeated.nodes {
-                    let path =
-                        format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
-                    let expand = || NodeRecord { path: path.as_str().into(), ..node.clone() };
-                    self.push_node(node, repeated.count.into(), expand);
-                }
-            }
+        if let RunLogEntry::Node(node) = entry
+            && node.status == NodeStatus::Succeeded
+            && node.frame_count > 0
+            && !node.reason.is_empty()
+            && self.first_tolerant.is_none()
+        {
+            let name = self.items.name(&node.path);
+            self.first_tolerant = Some(NamedStep { name, node: node.clone(), is_allowed: true });
         }
+        let mut found = Vec::new();
+        self.finder.push(entry, &mut |failure| found.push(failure));
+        found.into_iter().for_each(|failure| self.add(failure));
     }
 
-    fn push_node(&mut self, node: &NodeRecord, times: u64, expand: impl Fn() -> NodeRecord) {
-        let is_tolerant =
-            node.status == NodeStatus::Succeeded && node.frame_count > 0 && !node.reason.is_empty();
-        if node.status != NodeStatus::Failed && !is_tolerant {
-            return;
-        }
-        let node = expand();
-        let is_allowed = self.tolerant_path.as_ref().is_some_and(|map| is_below(&node.path, map));
-        let items = &self.items;
-        let failure =
-            || FailedStep { name: items.name(&node.path), node: node.clone(), is_allowed };
-        if is_tolerant {
-            self.first_tolerant.get_or_insert_with(failure);
-            if !is_allowed {
-                self.tolerant_path = Some(node.path);
-            }
-            return;
-        }
-        // A composite fails because of its items; it is only named if no item has failed.
-        if node.frame_count > 0 {
-            self.first_composite.get_or_insert_with(failure);
-            return;
-        }
-        self.count += times;
-        if self.shown.len() < STEPS_MAX {
-            self.shown.push(failure());
-        } else if let Some(index) = self.slot_for(&node.path) {
-            self.shown[index] = failure();
+    fn add(&mut self, failure: FailedStep) {
+        self.count += failure.count;
+        let free = Some(self.shown.len()).filter(|count| *count < STEPS_MAX);
+        let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else { return };
+        let (is_allowed, mut items) = (failure.is_tolerated(), Items::default());
+        failure.frames.into_iter().for_each(|(frame, _)| items.push(&RunLogEntry::Frame(frame)));
+        let step =
+            NamedStep { name: items.name(&failure.node.path), node: failure.node, is_allowed };
+        match self.shown.get_mut(slot) {
+            Some(repeated) => *repeated = step,
+            None => self.shown.push(step),
         }
     }
 
@@ -104,7 +85,7 @@ impl Failures {
     /// The first failed step, if all of them may have run and are not idempotent. Such steps are
     /// only retried when they are named.
     pub fn first_unknown_step(&self) -> Option<String> {
-        let is_unknown = |failure: &FailedStep| {
+        let is_unknown = |failure: &NamedStep| {
             let last = failure.node.attempts.last();
             last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
         };
@@ -120,9 +101,8 @@ impl Failures {
 
     /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
     pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
-        if self.shown.is_empty() {
-            self.count += u64::from(self.first_composite.is_some());
-            self.shown.extend(self.first_composite.take());
+        if let Some(failure) = self.finder.finish() {
+            self.add(failure);
         }
         // What has failed the run comes first.
         self.shown.sort_by_key(|failure| failure.is_allowed);
@@ -177,20 +157,13 @@ fn step_of(path: &str) -> String {
 
 /// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
 /// middle, so that the item and the reason stay visible.
-fn headline(FailedStep { name, node, .. }: &FailedStep, width: usize) -> String {
+fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     let line = |reason_text: &str, details: &str| {
         let available = width.saturating_sub(text::width(reason_text) + 5).max(NAME_WIDTH_MIN);
         truncate(&format!("  {}  {reason_text}{details}", truncate_middle(name, available)), width)
     };
-    let Some(last) = node.attempts.last() else {
-        let reason = if node.reason.is_empty() { "failed" } else { &*node.reason };
-        return line(&escaped(reason), "");
-    };
-    let reason_text = match (last.reason, &*node.reason) {
-        (Some(reason), "") => display::exit_reason(reason),
-        (None, "") => display::attempt_status(last.status).to_owned(),
-        (_, reason) => escaped(reason),
-    };
+    let reason_text = escaped(&display::failure_reason(node));
+    let Some(last) = node.attempts.last() else { return line(&reason_text, "") };
     let mut details = Vec::new();
     if last.number > 1 {
         details.push(format!("attempt {}", last.number));

@@ -155,6 +155,18 @@ pub trait RunAccess: Send + Sync + 'static {
         timeline(&run_log.decode_graph()?, &run_log.record, run_log.entries, query)
     }
 
+    /// Lays out the graph of a run, with the states of its steps.
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error>;
+
+    /// Lists the failed steps of a run, those that fail it first.
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error>;
+
+    /// Lists the frames of a composite with their arguments and metrics.
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error>;
+
     /// Explains the state of a step, or without a path, of the run.
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error>;
 

@@ -603,6 +603,21 @@ impl RunAccess for Client {
         self.follow(OutputStream::new(run, query))
     }
 
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        self.call(async |_| self.diagram_service().get_diagram(request.clone()).await)
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        self.call(async |_| self.step_service().list_failures(request.clone()).await)
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        self.call(async |_| self.step_service().list_items(request.clone()).await)
+    }
+
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
         let stream =
             self.analyze(request.clone(), async |mut rpc, request| rpc.get_metrics(request).await)?;

@@ -1,18 +1,57 @@
 //! Graph layout: each section in layers from left to right, with nested sections in boxes.
 
-use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Wait};
+use std::collections::HashSet;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{
+    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, StepKind, Wait,
+};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
-use crate::sugiyama::{Edge, Vertex, arrange, assign_layers};
+use crate::sugiyama::{Edge, Gaps, Vertex, arrange, assign_layers};
 
-/// Sizes in pixels.
+/// The width of a character in an SVG file, in pixels.
 pub const CHAR_WIDTH: f64 = 7.85;
-const STEP_HEIGHT: f64 = 28.0;
-const STEP_MARGIN: f64 = 34.0;
-const HEADER_HEIGHT: f64 = 30.0;
-const PADDING: f64 = 12.0;
+/// A diagram with more steps would be unreadable.
+const STEPS_MAX: usize = 5_000;
 /// Longer conditions are truncated.
 const CONDITION_CHARS_MAX: usize = 24;
+
+/// Sizes in pixels.
+struct Sizes {
+    step_width: fn(&Shape) -> f64,
+    step_height: f64,
+    header_width: fn(&Shape) -> f64,
+    header_height: f64,
+    padding: f64,
+    gaps: Gaps,
+}
+
+/// A step is one line: a symbol, its name and its note.
+const SVG_SIZES: Sizes = Sizes {
+    step_width: |step| {
+        let gap = if step.note.is_empty() { 0.0 } else { 12.0 };
+        width_of(&step.name) + gap + width_of(&step.note) + 34.0
+    },
+    step_height: 28.0,
+    header_width: |group| width_of(&group.name) + width_of(&group.note) + 34.0,
+    header_height: 30.0,
+    padding: 12.0,
+    gaps: Gaps { neighbors: 14.0, layers: 26.0 },
+};
+
+/// A step has an icon and its name, above its note and its duration. A header has them in one line.
+const WEB_UI_SIZES: Sizes = Sizes {
+    step_width: |step| {
+        let (name, note) = (8.0 * length(&step.name) + 72.0, 7.0 * length(&step.note) + 112.0);
+        name.max(note).max(168.0)
+    },
+    step_height: 56.0,
+    header_width: |group| 8.0 * length(&group.name) + 7.0 * length(&group.note) + 144.0,
+    header_height: 40.0,
+    padding: 16.0,
+    gaps: Gaps { neighbors: 20.0, layers: 36.0 },
+};
 
 /// A laid-out graph, in pixels.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -24,7 +63,7 @@ pub struct Diagram {
     pub lines: Vec<Line>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Shape {
     /// The dot path, in which `*` stands for every item of a map.
     pub path: String,
@@ -34,15 +73,19 @@ pub struct Shape {
     /// The step's `description`, for its tooltip.
     pub description: String,
     pub kind: ShapeKind,
+    pub step_kind: StepKind,
     pub x: f64,
     pub y: f64,
     pub width: f64,
     pub height: f64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ShapeKind {
+    #[default]
     Step,
+    /// A composite or a branch whose content is left out.
+    Folded,
     /// A composite with its content inside.
     Box,
     /// A branch of a composite.
@@ -51,131 +94,199 @@ pub enum ShapeKind {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Line {
+    /// The paths of the shapes that it connects.
+    pub source: String,
+    pub target: String,
     pub kind: EdgeKind,
     /// The ends, and the sides of each column that the line crosses.
     pub points: Vec<(f64, f64)>,
 }
 
-/// Lays out a graph. Terminal nodes are omitted, since every pipeline has them.
-pub fn diagram(graph: &Graph) -> Diagram {
-    layout_section(graph, SectionNo(0))
+impl Diagram {
+    pub(crate) fn for_svg(graph: &Graph) -> Result<Diagram, Error> {
+        let folded = &HashSet::new();
+        let layout = Layout { graph, sizes: &SVG_SIZES, folded, is_interactive: false };
+        layout.run("dagmar graph -o dot    to render the graph with another tool")
+    }
+
+    /// A layout in which each shape has a path of its own, without the contents of the composites
+    /// and branches at the paths in `folded`.
+    pub fn for_web_ui(graph: &Graph, folded: &HashSet<String>) -> Result<Diagram, Error> {
+        let layout = Layout { graph, sizes: &WEB_UI_SIZES, folded, is_interactive: true };
+        layout.run("fold composite steps, or use the timeline")
+    }
 }
 
-fn layout_section(graph: &Graph, number: SectionNo) -> Diagram {
-    let section = graph.section(number);
-    let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
-    let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
-    let index = |node: NodeNo| nodes.binary_search(&node).ok();
-    let inner: Vec<Diagram> = nodes.iter().map(|node| layout_step(graph, number, *node)).collect();
-    let mut links = Vec::new();
-    for (from, node) in nodes.iter().enumerate() {
-        for (kind, target) in section.edges(*node).iter() {
-            let Some(to) = index(target) else { continue };
-            // A condition that names a step that is needed anyway adds no second line.
-            if !links.iter().rev().any(|link: &Edge<_>| (link.from, link.to) == (from, to)) {
-                links.push(Edge { from, to, kind });
+struct Layout<'a> {
+    graph: &'a Graph,
+    sizes: &'a Sizes,
+    folded: &'a HashSet<String>,
+    /// Whether paths must be unique, and boxes must not be empty.
+    is_interactive: bool,
+}
+
+impl Layout<'_> {
+    fn run(&self, help: &str) -> Result<Diagram, Error> {
+        let steps = self.visible_steps(SectionNo(0));
+        if steps > STEPS_MAX {
+            let message = format!("too many steps for a readable diagram: {steps}");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail(format!("the limit is {STEPS_MAX}"))
+                .with_help(help));
+        }
+        Ok(self.section(SectionNo(0)))
+    }
+
+    fn visible_steps(&self, number: SectionNo) -> usize {
+        let section = self.graph.section(number);
+        let mut steps = section.step_count();
+        for node in section.nodes() {
+            let NodeKind::Composite(composite) = section.kind(node) else { continue };
+            let path = self.graph.path(number, node, &[]);
+            if self.folded.contains(&path) {
+                continue;
+            }
+            for (body, branch) in self.bodies(self.graph.composite(composite)) {
+                if branch.is_none_or(|name| !self.folded.contains(&format!("{path}.{name}"))) {
+                    steps += self.visible_steps(body);
+                }
             }
         }
+        steps
     }
-    let vertices: Vec<Vertex> =
-        inner.iter().map(|item| Vertex { width: item.width, height: item.height }).collect();
-    // Invisible edges place the steps that run at the end of a section after all others.
-    let (visible_edges, layers) = (links.len(), assign_layers(nodes.len(), &links));
-    let condition = |index: &usize| graph.condition(number, nodes[*index]);
-    let others =
-        (0..nodes.len()).filter(|item| condition(item).is_none_or(|item| item.finalizer.is_none()));
-    if let Some(from) = others.max_by_key(|index| layers[*index]) {
-        let last =
-            (0..nodes.len()).filter(|item| condition(item).is_some_and(|item| item.ends_section));
-        links.extend(last.map(|to| Edge { from, to, kind: EdgeKind::State }));
-    }
-    let arranged = arrange(&vertices, &links);
-    let mut layout = Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
-    for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
-        layout.insert(diagram, x, y);
-    }
-    let lines = arranged.lines.into_iter().zip(links).take(visible_edges);
-    layout.lines.extend(lines.map(|(points, link)| Line { kind: link.kind, points }));
-    layout
-}
 
-/// One node alone, at the origin.
-fn layout_step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
-    let name = graph.section(section).name(node).to_owned();
-    let path = graph.path(section, node, &[]);
-    let mut when = graph.condition(section, node).map(condition_label).unwrap_or_default();
-    let kind = match graph.section(section).kind(node) {
-        NodeKind::Wait(wait) => match graph.wait(wait) {
-            Wait::Duration(span) => format!("wait {}", span.to_exact_text()),
-            Wait::Run { pipeline, .. } => format!("run {pipeline}"),
-            wait => wait.type_name().to_owned(),
-        },
-        NodeKind::Task(task) if graph.task(task).poll.is_some() => "wait".to_owned(),
-        _ => String::new(),
-    };
-    if !kind.is_empty() {
-        when = format!("{kind} {when}").trim_end().to_owned();
-    }
-    let gap = if when.is_empty() { 0.0 } else { PADDING };
-    let width = width_of(&name) + gap + width_of(&when) + STEP_MARGIN;
-    let description = graph.step_description(section, node).unwrap_or_default().to_owned();
-    let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
-        return shape(Shape {
-            path,
-            name,
-            note: when,
-            description,
-            ..at_origin(width, STEP_HEIGHT)
-        });
-    };
-    let composite = graph.composite(composite);
-    let note = format!("{} {when}", mode_label(composite)).trim().to_owned();
-    let parts = composite.sections().into_iter().map(|body| {
-        let content = self::layout_section(graph, body);
-        match composite.branches().iter().find(|branch| branch.body == body) {
-            Some(branch) => {
-                let path = format!("{path}.{}", branch.name);
-                layout_box(
-                    path,
-                    branch.name.clone(),
-                    String::new(),
-                    ShapeKind::Branch,
-                    vec![content],
-                )
-            }
-            None => content,
+    /// The sections to draw in a composite, each with the name of its branch.
+    fn bodies<'c>(&self, composite: &'c Composite) -> Vec<(SectionNo, Option<&'c str>)> {
+        let mut bodies = composite.sections();
+        if self.is_interactive && composite.is_dynamic() {
+            // Generated sections share their paths, and the newest one with a step counts.
+            let mut names = HashSet::new();
+            bodies.reverse();
+            bodies.retain(|body| {
+                let section = self.graph.section(*body);
+                let steps = section.nodes().filter(|node| !section.kind(*node).is_terminal());
+                let own: HashSet<&str> = steps.map(|node| section.name(node)).collect();
+                let is_new = own.is_disjoint(&names);
+                if is_new {
+                    names.extend(own);
+                }
+                is_new
+            });
+            bodies.reverse();
         }
-    });
-    let parts = parts.collect();
-    let mut layout = layout_box(path, name, note, ShapeKind::Box, parts);
-    layout.shapes[0].description = description;
-    layout
-}
-
-/// Stacks diagrams in a box with a heading.
-fn layout_box(
-    path: String,
-    name: String,
-    note: String,
-    kind: ShapeKind,
-    parts: Vec<Diagram>,
-) -> Diagram {
-    let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
-    let heading = width_of(&name) + width_of(&note) + STEP_MARGIN;
-    let width = f64::max(inner, heading) + 2.0 * PADDING;
-    let mut layout = shape(Shape { path, name, note, kind, ..at_origin(width, HEADER_HEIGHT) });
-    for part in parts {
-        let (top, height) = (layout.height, part.height);
-        layout.insert(part, PADDING, top);
-        layout.height = top + height + PADDING;
+        let branch = |body: SectionNo| composite.branches().iter().find(|it| it.body == body);
+        bodies.into_iter().map(|body| (body, branch(body).map(|it| it.name.as_str()))).collect()
     }
-    layout.shapes[0].height = layout.height;
-    layout
-}
 
-fn at_origin(width: f64, height: f64) -> Shape {
-    let (path, name, note, description) = Default::default();
-    Shape { path, name, note, description, kind: ShapeKind::Step, x: 0.0, y: 0.0, width, height }
+    /// Terminal nodes are omitted, since every pipeline has them.
+    fn section(&self, number: SectionNo) -> Diagram {
+        let graph = self.graph;
+        let section = graph.section(number);
+        let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
+        let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
+        let index = |node: NodeNo| nodes.binary_search(&node).ok();
+        let inner: Vec<Diagram> = nodes.iter().map(|node| self.step(number, *node)).collect();
+        let mut links = Vec::new();
+        for (from, node) in nodes.iter().enumerate() {
+            for (kind, target) in section.edges(*node).iter() {
+                let Some(to) = index(target) else { continue };
+                // A condition that names a step that is needed anyway adds no second line.
+                if !links.iter().rev().any(|link: &Edge<_>| (link.from, link.to) == (from, to)) {
+                    links.push(Edge { from, to, kind });
+                }
+            }
+        }
+        let vertices: Vec<Vertex> =
+            inner.iter().map(|item| Vertex { width: item.width, height: item.height }).collect();
+        // Invisible edges place the steps that run at the end of a section after all others.
+        let (visible_edges, layers) = (links.len(), assign_layers(nodes.len(), &links));
+        let condition = |index: &usize| graph.condition(number, nodes[*index]);
+        let others = (0..nodes.len())
+            .filter(|item| condition(item).is_none_or(|item| item.finalizer.is_none()));
+        if let Some(from) = others.max_by_key(|index| layers[*index]) {
+            let last = (0..nodes.len())
+                .filter(|item| condition(item).is_some_and(|item| item.ends_section));
+            links.extend(last.map(|to| Edge { from, to, kind: EdgeKind::State }));
+        }
+        let arranged = arrange(&vertices, &links, self.sizes.gaps);
+        let mut layout =
+            Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
+        for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
+            layout.insert(diagram, x, y);
+        }
+        let lines = arranged.lines.into_iter().zip(links).take(visible_edges);
+        let path = |index: usize| graph.path(number, nodes[index], &[]);
+        layout.lines.extend(lines.map(|(points, link)| Line {
+            source: path(link.from),
+            target: path(link.to),
+            kind: link.kind,
+            points,
+        }));
+        layout
+    }
+
+    /// One node alone, at the origin.
+    fn step(&self, section: SectionNo, node: NodeNo) -> Diagram {
+        let graph = self.graph;
+        let mode = match graph.section(section).kind(node) {
+            NodeKind::Wait(wait) => match graph.wait(wait) {
+                Wait::Duration(span) => format!("wait {}", span.to_exact_text()),
+                Wait::Run { pipeline, .. } => format!("run {pipeline}"),
+                wait => wait.type_name().to_owned(),
+            },
+            NodeKind::Task(task) if graph.task(task).poll.is_some() => "wait".to_owned(),
+            NodeKind::Composite(composite) => mode_label(graph.composite(composite)),
+            _ => String::new(),
+        };
+        let when = graph.condition(section, node).map(condition_label).unwrap_or_default();
+        let step = Shape {
+            path: graph.path(section, node, &[]),
+            name: graph.section(section).name(node).to_owned(),
+            note: format!("{mode} {when}").trim().to_owned(),
+            description: graph.step_description(section, node).unwrap_or_default().to_owned(),
+            step_kind: graph.step_kind(section, node),
+            ..Shape::default()
+        };
+        let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
+            return self.leaf(step);
+        };
+        let path = step.path.clone();
+        let part = |(body, branch): (SectionNo, Option<&str>)| {
+            let Some(name) = branch else { return self.section(body) };
+            let (path, name) = (format!("{path}.{name}"), name.to_owned());
+            let (kind, step_kind) = (ShapeKind::Branch, StepKind::Frame);
+            let branch = Shape { path, name, kind, step_kind, ..Shape::default() };
+            self.group(branch, || vec![self.section(body)])
+        };
+        let parts = || self.bodies(graph.composite(composite)).into_iter().map(part).collect();
+        self.group(Shape { kind: ShapeKind::Box, ..step }, parts)
+    }
+
+    fn leaf(&self, step: Shape) -> Diagram {
+        let width = (self.sizes.step_width)(&step);
+        shape(Shape { width, height: self.sizes.step_height, ..step })
+    }
+
+    /// Stacks diagrams in a box with a heading.
+    fn group(&self, group: Shape, parts: impl FnOnce() -> Vec<Diagram>) -> Diagram {
+        if self.folded.contains(&group.path) {
+            return self.leaf(Shape { kind: ShapeKind::Folded, ..group });
+        }
+        let (parts, padding) = (parts(), self.sizes.padding);
+        if self.is_interactive && parts.iter().all(|part| part.shapes.is_empty()) {
+            return self.leaf(Shape { kind: ShapeKind::Step, ..group });
+        }
+        let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
+        let width = f64::max(inner, (self.sizes.header_width)(&group)) + 2.0 * padding;
+        let mut layout = shape(Shape { width, height: self.sizes.header_height, ..group });
+        for part in parts {
+            let (top, height) = (layout.height, part.height);
+            layout.insert(part, padding, top);
+            layout.height = top + height + padding;
+        }
+        layout.shapes[0].height = layout.height;
+        layout
+    }
 }
 
 fn shape(shape: Shape) -> Diagram {
@@ -195,7 +306,11 @@ impl Diagram {
 }
 
 pub fn width_of(text: &str) -> f64 {
-    text.chars().count() as f64 * CHAR_WIDTH
+    length(text) * CHAR_WIDTH
+}
+
+fn length(text: &str) -> f64 {
+    text.chars().count() as f64
 }
 
 fn condition_label(condition: &Condition) -> String {

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::layout::width_of;
-use crate::svg::{SvgLinks, escape_xml, open_svg};
+use crate::svg::{escape_xml, open_svg};
 
 const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 150.0;
@@ -38,7 +38,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
     let panel_height = TITLE_HEIGHT + HEIGHT + AXIS_HEIGHT;
     let height =
         f64::max(panel_height * panels.len() as f64, TITLE_HEIGHT + 20.0 * runs.len() as f64);
-    let mut out = open_svg(left + WIDTH + legend_width + 20.0, height + 20.0, SvgLinks::None);
+    let mut out = open_svg(left + WIDTH + legend_width + 20.0, height + 20.0);
     for (panel, index) in panels.iter().zip(0_u32..) {
         draw_panel(&mut out, panel, &runs, (left, panel_height * f64::from(index)));
     }

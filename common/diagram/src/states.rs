@@ -2,21 +2,73 @@
 
 use std::collections::{HashMap, HashSet};
 
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::display::exit_reason;
-use dagmar_common::record::{NodeCounts, NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_common::record::error_line::error_line;
+use dagmar_common::record::timeline::TimeRange;
+use dagmar_common::record::{
+    FrameCounts, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
+};
 use dagmar_common::step_path::format_step_path;
 
 use crate::Diagram;
 
-/// Status counts for each shape of a diagram.
+/// The statuses, from the least to the most significant.
+const SIGNIFICANCE: [NodeStatus; 7] = [
+    NodeStatus::Skipped,
+    NodeStatus::Succeeded,
+    NodeStatus::Waiting,
+    NodeStatus::Cancelled,
+    NodeStatus::Ready,
+    NodeStatus::Leased,
+    NodeStatus::Failed,
+];
+
+/// The state of all instances of a shape.
+#[derive(Clone, Debug, Default)]
+pub struct ShapeState {
+    /// The most significant status.
+    pub status: Option<NodeStatus>,
+    pub counts: NodeCounts,
+    /// The dot path of the first failed instance.
+    pub first_failed: Option<String>,
+    /// Only after [`StepStates::with_times`] do these include the steps inside.
+    pub cached_count: u32,
+    pub times: TimeRange,
+    frames: FrameCounts,
+    /// The first failure of an attempt, for a tooltip.
+    failure: Option<String>,
+}
+
+impl ShapeState {
+    /// The frames of a composite by status; None if it has none.
+    pub fn frames(&self) -> Option<NodeCounts> {
+        Some(self.frames.counts()).filter(|counts| counts.total() > 0)
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.counts.ended() == self.counts.total()
+    }
+
+    fn count(&mut self, path: &str, status: NodeStatus, instances: u32) {
+        let significance = |status| SIGNIFICANCE.iter().position(|it| Some(*it) == status);
+        if significance(Some(status)) > significance(self.status) {
+            self.status = Some(status);
+        }
+        self.counts.add(status, instances.into());
+        if status == NodeStatus::Failed {
+            self.first_failed.get_or_insert_with(|| path.to_owned());
+        }
+    }
+}
+
+/// The state of each shape of a diagram.
 #[derive(Clone, Debug, Default)]
 pub struct StepStates {
-    counts: HashMap<String, NodeCounts>,
-    /// The first failure of each shape, for its tooltip.
-    failures: HashMap<String, String>,
+    shapes: HashMap<String, ShapeState>,
     /// Frames that have a shape of their own, such as branches.
     drawn_frames: HashSet<String>,
 }
@@ -24,6 +76,28 @@ pub struct StepStates {
 impl StepStates {
     pub fn of(diagram: &Diagram) -> StepStates {
         StepStates::of_paths(diagram.shapes.iter().map(|shape| &*shape.path))
+    }
+
+    /// Collects the states from a run log, with the times and cache hits of each shape's content.
+    pub fn with_times(
+        diagram: &Diagram,
+        run: &RunRecord,
+        entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
+    ) -> Result<StepStates, Error> {
+        let mut states = StepStates::of(diagram);
+        for entry in entries {
+            states.add_entry(&entry?, Some(run));
+        }
+        let own = states.shapes.iter().map(|(path, it)| (path.clone(), it.times, it.cached_count));
+        for (path, times, cached_count) in own.collect::<Vec<_>>() {
+            for (end, _) in path.match_indices('.') {
+                if let Some(outer) = states.shapes.get_mut(&path[..end]) {
+                    outer.times.include(times);
+                    outer.cached_count = outer.cached_count.saturating_add(cached_count);
+                }
+            }
+        }
+        Ok(states)
     }
 
     /// Collects the states from a run log, for the formats that need no layout.
@@ -54,35 +128,63 @@ impl StepStates {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.counts.is_empty()
+        self.shapes.is_empty()
     }
 
     /// The state of a shape in one word; empty if it is unknown.
     pub fn label(&self, path: &str) -> &'static str {
-        self.get(path).map_or("", |counts| class(counts).0)
+        self.get(path).map_or("", |state| class(&state.counts).0)
     }
 
     pub fn add(&mut self, entry: &RunLogEntry) {
+        self.add_entry(entry, None);
+    }
+
+    /// Times are collected only with `run`.
+    fn add_entry(&mut self, entry: &RunLogEntry, run: Option<&RunRecord>) {
         match entry {
             RunLogEntry::Node(node) => {
-                let shape = self.count(&node.path, node.status, 1);
-                if let Some(failure) = failure(node) {
-                    self.failures.entry(shape).or_insert(failure);
+                let state = self.add_node(&node.path, node, 1, run);
+                if state.failure.is_none() {
+                    state.failure = failure(node);
                 }
             }
-            RunLogEntry::Frame(frame) => drop(self.count(&frame.path, frame.status, 1)),
+            RunLogEntry::Frame(frame) => {
+                self.state(&frame.path).count(&frame.path, frame.status, 1);
+                self.state(frame.composite()).frames.add(frame.status, 1);
+            }
             RunLogEntry::Repeated(repeated) => {
+                self.state(&repeated.composite).frames.add(repeated.status, repeated.count);
                 for node in &repeated.nodes {
                     let path =
                         format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
-                    self.count(&path, node.status, repeated.count.into());
+                    self.add_node(&path, node, repeated.count, run);
                 }
             }
         }
     }
 
-    /// Returns the path of the shape.
-    fn count(&mut self, path: &str, status: NodeStatus, nodes: u64) -> String {
+    fn add_node(
+        &mut self,
+        path: &str,
+        node: &NodeRecord,
+        instances: u32,
+        run: Option<&RunRecord>,
+    ) -> &mut ShapeState {
+        let state = self.state(path);
+        state.count(path, node.status, instances);
+        state.frames.open(node);
+        if CacheStatus::is_hit_in(&node.outputs) {
+            state.cached_count = state.cached_count.saturating_add(instances);
+        }
+        if let Some(run) = run {
+            state.times.include(TimeRange::of(node, run));
+        }
+        state
+    }
+
+    /// The state of the shape that stands for a step or a frame.
+    fn state(&mut self, path: &str) -> &mut ShapeState {
         let mut shape_path = String::with_capacity(path.len());
         for (index, name) in path.split('.').enumerate() {
             if index > 0 {
@@ -95,17 +197,16 @@ impl StepStates {
                 shape_path.push('*');
             }
         }
-        self.counts.entry(shape_path.clone()).or_default().add(status, nodes);
-        shape_path
+        self.shapes.entry(shape_path).or_default()
     }
 
-    pub fn get(&self, path: &str) -> Option<&NodeCounts> {
-        self.counts.get(path)
+    pub fn get(&self, path: &str) -> Option<&ShapeState> {
+        self.shapes.get(path)
     }
 
     /// Why a step of this shape has failed; empty if none has.
     pub fn failure(&self, path: &str) -> &str {
-        self.failures.get(path).map_or("", |failure| failure)
+        self.get(path).and_then(|state| state.failure.as_deref()).unwrap_or_default()
     }
 }
 
@@ -124,6 +225,6 @@ pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
 fn failure(node: &NodeRecord) -> Option<String> {
     let last = node.attempts.last().filter(|_| node.status == NodeStatus::Failed)?;
     let reason = last.reason.map(exit_reason).unwrap_or_default();
-    let line = last.last_lines.lines().last().unwrap_or_default();
+    let line = error_line(&last.last_lines);
     Some(format!("{}: {reason}: {line}", format_step_path(&node.path)))
 }

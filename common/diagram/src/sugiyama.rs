@@ -8,14 +8,18 @@ use rust_sugiyama::from_vertices_and_edges;
 /// A vertex and its center.
 type Position = (usize, (f64, f64));
 
-/// The gap between neighbors, and the additional gap between layers.
-const GAP: f64 = 14.0;
-const LAYER_GAP: f64 = 26.0;
 /// The space that an edge takes in a layer that it crosses.
 const EDGE_LANE_SIZE: f64 = 4.0;
 /// A component this many times taller than its fullest layer is compacted, in `COMPACTION_ROUNDS` passes.
 const MAX_SPREAD: f64 = 1.5;
 const COMPACTION_ROUNDS: usize = 6;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Gaps {
+    pub neighbors: f64,
+    /// What the gap between layers has in addition.
+    pub layers: f64,
+}
 
 #[derive(Clone, Copy, Debug)]
 pub struct Vertex {
@@ -40,13 +44,13 @@ pub struct Arrangement {
 }
 
 /// Lays out an acyclic graph from left to right.
-pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>]) -> Arrangement {
+pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrangement {
     let layers = assign_layers(vertices.len(), links);
     // An edge gets a dummy vertex in each layer that it crosses, which reserves space for it.
     let mut sizes: Vec<(u32, (f64, f64))> = Vec::new();
     let mut add = |height: f64, width: f64| {
         let number = sizes.len() as u32;
-        sizes.push((number, (height, width + LAYER_GAP)));
+        sizes.push((number, (height, width + gaps.layers)));
         number
     };
     for vertex in vertices {
@@ -60,7 +64,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>]) -> Arrangement {
         edges.extend(route.windows(2).map(|pair| (pair[0], pair[1])));
         routes.push(route);
     }
-    let centers = centers(&sizes, &edges);
+    let centers = centers(&sizes, &edges, gaps);
     let mut columns = vec![0.0_f64; layers.iter().max().map_or(0, |last| last + 1)];
     for (vertex, layer) in vertices.iter().zip(&layers) {
         columns[*layer] = columns[*layer].max(vertex.width);
@@ -116,8 +120,12 @@ pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
 }
 
 /// The center of each vertex. Connected components are stacked vertically.
-fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)> {
-    let config = Config { vertex_spacing: GAP, ranking_type: RankingType::Up, ..Config::default() };
+fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f64)> {
+    let config = Config {
+        vertex_spacing: gaps.neighbors,
+        ranking_type: RankingType::Up,
+        ..Config::default()
+    };
     let mut components = from_vertices_and_edges(sizes, edges, &config);
     components.sort_by_key(|(positions, ..)| positions.iter().map(|(vertex, _)| *vertex).min());
     let (mut centers, mut top) = (vec![(0.0, 0.0); sizes.len()], 0.0);
@@ -127,7 +135,7 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
         neighbors[*to as usize].push(*from as usize);
     }
     for (mut positions, ..) in components {
-        compact(&mut positions, &|vertex| sizes[vertex].1.0 + GAP, &neighbors);
+        compact(&mut positions, &|vertex| sizes[vertex].1.0 + gaps.neighbors, &neighbors);
         // The library lays out top to bottom, so the axes are swapped.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
         let min_of = |coordinate: &dyn Fn(&Position) -> f64| {
@@ -137,11 +145,11 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
         let upper = min_of(&|(vertex, (x, _))| x - half(*vertex).1);
         let mut lowest = top;
         for (vertex, (x, y)) in &positions {
-            let center = (y - left - LAYER_GAP / 2.0, x - upper + top);
+            let center = (y - left - gaps.layers / 2.0, x - upper + top);
             lowest = f64::max(lowest, center.1 + half(*vertex).1);
             centers[*vertex] = center;
         }
-        top = lowest + GAP;
+        top = lowest + gaps.neighbors;
     }
     centers
 }

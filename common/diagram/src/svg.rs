@@ -11,24 +11,15 @@ use crate::states::class;
 use crate::{Diagram, Line, Shape, ShapeKind, StepStates};
 
 /// The style sheet of all diagrams, with light and dark themes.
-pub const DIAGRAM_CSS: &str = include_str!("style.css");
+const DIAGRAM_CSS: &str = include_str!("style.css");
 
 const MARGIN: f64 = 10.0;
 
-/// Whether steps are hyperlinks.
-#[derive(Clone, Copy, Debug)]
-pub enum SvgLinks<'a> {
-    /// A standalone file with an embedded style sheet.
-    None,
-    /// Embedded in the web UI: each step links to this URL followed by its path.
-    To(&'a str),
-}
-
-pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> String {
+pub fn svg(diagram: &Diagram, states: &StepStates) -> String {
     let (width, height) = (diagram.width + 2.0 * MARGIN, diagram.height + 2.0 * MARGIN);
-    let mut out = open_svg(width, height, links);
+    let mut out = open_svg(width, height);
     for shape in &diagram.shapes {
-        draw_shape(&mut out, shape, states, links);
+        draw_shape(&mut out, shape, states);
     }
     // Lines come last, or boxes would hide the lines inside them.
     for line in &diagram.lines {
@@ -39,23 +30,19 @@ pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> Strin
 }
 
 /// The opening tags of every diagram, including the arrowhead marker.
-pub fn open_svg(width: f64, height: f64, links: SvgLinks<'_>) -> String {
-    let style = match links {
-        SvgLinks::None => format!("<style>{DIAGRAM_CSS}</style>"),
-        SvgLinks::To(_) => String::new(),
-    };
+pub fn open_svg(width: f64, height: f64) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"picture\" width=\"{width:.0}\" \
-         height=\"{height:.0}\" viewBox=\"0 0 {width:.0} {height:.0}\">{style}\
+         height=\"{height:.0}\" viewBox=\"0 0 {width:.0} {height:.0}\"><style>{DIAGRAM_CSS}</style>\
          <defs><marker id=\"end\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" \
          markerHeight=\"7\" orient=\"auto\"><path class=\"tip\" d=\"M0 0L8 4L0 8z\"/></marker>\
          </defs><g transform=\"translate({MARGIN} {MARGIN})\">\n"
     )
 }
 
-fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_>) {
+fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates) {
     let Shape { x, y, width, height, .. } = *shape;
-    let (state, symbol, tooltip) = state_style(states.get(&shape.path));
+    let (state, symbol, tooltip) = state_style(states.get(&shape.path).map(|state| &state.counts));
     let failure = match states.failure(&shape.path) {
         "" => String::new(),
         failure => format!("\n{}", escape_xml(failure)),
@@ -63,21 +50,11 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLi
     let description: String =
         shape.description.lines().flat_map(|line| ["\n".to_owned(), escape_xml(line)]).collect();
     let kind = match shape.kind {
-        ShapeKind::Step => "step",
+        ShapeKind::Step | ShapeKind::Folded => "step",
         ShapeKind::Box => "box",
         ShapeKind::Branch => "branch",
     };
     let name = escape_xml(&shape.name);
-    if let SvgLinks::To(base) = links {
-        // A step in a map has no single page, so the link leads to the map.
-        let path = shape.path.split(".*").next().unwrap_or_default();
-        let _ = write!(
-            out,
-            "<a href=\"{}{}\">",
-            escape_xml(base),
-            percent_encode(&format_step_path(path))
-        );
-    }
     let _ = write!(
         out,
         "<g class=\"{kind} {state}\"><title>{}{tooltip}{description}{failure}</title>\
@@ -96,7 +73,7 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLi
             y + 18.5
         );
     }
-    out.push_str(if matches!(links, SvgLinks::To(_)) { "</g></a>\n" } else { "</g>\n" });
+    out.push_str("</g>\n");
 }
 
 fn draw_line(out: &mut String, line: &Line) {
@@ -152,19 +129,6 @@ pub fn escape_xml(text: &str) -> String {
             '"' => out.push_str("&quot;"),
             character if character.is_control() => out.push('\u{fffd}'),
             character => out.push(character),
-        }
-    }
-    out
-}
-
-fn percent_encode(path: &str) -> String {
-    let mut out = String::with_capacity(path.len());
-    for byte in path.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'_' | b'-' => out.push(byte.into()),
-            byte => {
-                let _ = write!(out, "%{byte:02X}");
-            }
         }
     }
     out

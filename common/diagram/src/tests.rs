@@ -1,5 +1,7 @@
 //! Shapes do not overlap, edges avoid steps, and untrusted text is escaped.
 
+use std::collections::HashSet;
+
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, EdgeKind, MapItems, NodeKind, Section, SectionBuilder,
 };
@@ -66,7 +68,12 @@ fn overlap(a: &Shape, b: &Shape) -> bool {
 
 #[track_caller]
 fn check(graph: &Graph) -> Diagram {
-    let diagram = diagram(graph);
+    check_shapes(Diagram::for_web_ui(graph, &HashSet::new()).unwrap());
+    check_shapes(Diagram::for_svg(graph).unwrap())
+}
+
+#[track_caller]
+fn check_shapes(diagram: Diagram) -> Diagram {
     for (index, shape) in diagram.shapes.iter().enumerate() {
         let canvas =
             Shape { x: 0.0, y: 0.0, width: diagram.width, height: diagram.height, ..shape.clone() };
@@ -90,6 +97,20 @@ fn steps_do_not_overlap_and_stay_in_their_boxes() {
     check(&graph(vec![stubs(200, &layers).finish()], Vec::new()));
     check(&graph(vec![stubs(5, &[]).finish()], Vec::new()));
     assert_eq!(check(&graph(vec![Section::default()], Vec::new())).shapes.len(), 0);
+}
+
+#[test]
+fn folded_content_is_left_out_and_does_not_count_against_the_limit() {
+    let mut graph = nested();
+    graph.sections[3] = stubs(5_001, &[]).finish();
+    let graph = graph.finish();
+    let fold = |path: &str| Diagram::for_web_ui(&graph, &HashSet::from([path.to_owned()]));
+    assert!(fold("<both>.b").is_err() && Diagram::for_svg(&graph).is_err());
+    assert_eq!(check_shapes(fold("<both>.a").unwrap()).shapes.len(), 4 + 5);
+    let diagram = fold("<both>").unwrap();
+    let [first, _, both] = &diagram.shapes[..] else { panic!("{diagram:?}") };
+    assert_eq!((both.kind, both.height, first.width), (ShapeKind::Folded, 56.0, 168.0));
+    assert!((50.0..62.0).contains(&(both.x - first.x - first.width)), "{diagram:?}");
 }
 
 #[test]
@@ -144,17 +165,16 @@ fn all_items_of_a_map_share_one_step() {
         node("<both>.a.each.0.step-1", NodeStatus::Succeeded),
         node("<both>.a.each.7.step-1", NodeStatus::Failed),
     ];
-    let svg = draw(&nested(), entries.map(Ok), SvgLinks::To("#/run/r/")).unwrap();
+    let svg = draw(&nested(), entries.map(Ok)).unwrap();
     for part in [
         "<title>step-0: done</title>",
         "<title>&lt;both&gt;.a.each[*].step-1: 1 failed, 1 done</title>",
         "class=\"branch failed\"",
-        "<a href=\"#/run/r/%3Cboth%3E.a.each\">",
         "class=\"line on-failure\"",
     ] {
         assert!(svg.contains(part), "no {part} in {svg}");
     }
-    assert!(!svg.contains("<both>") && !svg.contains("<style"), "{svg}");
+    assert!(!svg.contains("<both>"), "{svg}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 
 use crate::layout::width_of;
-use crate::svg::{SvgLinks, escape_xml, open_svg};
+use crate::svg::{escape_xml, open_svg};
 
 const ROW_HEIGHT: f64 = 24.0;
 const AXIS_HEIGHT: f64 = 24.0;
@@ -40,8 +40,7 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
     let length = end.0.saturating_sub(start.0).max(1) as f64;
     let x_of = |at: WallTime| left + LANE_WIDTH * (at.0 - start.0) as f64 / length;
     let height = AXIS_HEIGHT + ROW_HEIGHT * rows.len() as f64;
-    let mut out =
-        open_svg(left + LANE_WIDTH + DURATION_WIDTH + 20.0, height + 20.0, SvgLinks::None);
+    let mut out = open_svg(left + LANE_WIDTH + DURATION_WIDTH + 20.0, height + 20.0);
     out.push_str("<g class=\"axis\">\n");
     for tick in 0..=TICKS {
         let x = left + LANE_WIDTH * tick as f64 / TICKS as f64;

@@ -24,6 +24,7 @@ mod required_level;
 mod secrets;
 mod section;
 mod settings;
+mod step_kind;
 mod task;
 mod verifier;
 mod wait;
@@ -61,6 +62,7 @@ pub use settings::{
     PipelineSettings, SCHEDULED_TIME_PARAMETER, SETTINGS_ENTRIES_MAX, ScheduleTrigger, Triggers,
     is_pipeline_name,
 };
+pub use step_kind::StepKind;
 pub use task::{
     Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,

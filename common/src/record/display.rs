@@ -1,7 +1,8 @@
 //! Formatting of statuses, causes, times and sizes, for run logs and for display.
 
+use super::error_line::error_line;
 use super::eta::Eta;
-use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
+use super::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunState, RunStatus};
 use crate::artifact::Artifact;
 use crate::data::{self, DataRef, TreeRef, display_path};
 use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
@@ -140,6 +141,24 @@ pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
 pub fn format_count(count: u64, noun: &str) -> String {
     let suffix = if noun.ends_with("ch") { "es" } else { "s" };
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}{suffix}") }
+}
+
+/// How a step has failed: `exit 1`, `rejected by ann`.
+pub fn failure_reason(node: &NodeRecord) -> String {
+    match node.attempts.last() {
+        _ if !node.reason.is_empty() => node.reason.to_string(),
+        Some(AttemptRecord { reason: Some(reason), .. }) => exit_reason(*reason),
+        Some(last) => attempt_status(last.status).to_owned(),
+        None => "failed".to_owned(),
+    }
+}
+
+/// The error line of a failed step, or else how it has failed.
+pub fn failure_summary(node: &NodeRecord) -> String {
+    match node.attempts.last().map_or("", |last| error_line(&last.last_lines)) {
+        "" => failure_reason(node),
+        line => line.to_owned(),
+    }
 }
 
 /// The cause of an attempt's end; empty if its status says enough.

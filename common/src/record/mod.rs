@@ -5,7 +5,9 @@ pub mod archive_format;
 pub mod artifacts;
 pub mod compare;
 pub mod display;
+pub mod error_line;
 pub mod eta;
+pub mod failures;
 #[cfg(test)]
 mod fixture;
 pub mod json;
@@ -23,7 +25,9 @@ use std::sync::Arc;
 
 pub use approval::ApprovalDecision;
 use bincode::{Decode, Encode};
-pub use run_log::{FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold};
+pub use run_log::{
+    FrameCounts, FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold,
+};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;
 pub use success_mark::SuccessMark;

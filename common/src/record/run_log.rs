@@ -82,6 +82,17 @@ pub enum RunLogEntry {
     Repeated(RepeatedFrames),
 }
 
+impl RunLogEntry {
+    /// The dot path of the node or the frame; for folded frames, that of their composite.
+    pub fn path(&self) -> &str {
+        match self {
+            RunLogEntry::Node(node) => &node.path,
+            RunLogEntry::Frame(frame) => &frame.path,
+            RunLogEntry::Repeated(repeated) => &repeated.composite,
+        }
+    }
+}
+
 /// An instance of a section: an item of a map, a branch, an iteration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FrameRecord {
@@ -90,6 +101,49 @@ pub struct FrameRecord {
     /// The text of the item.
     pub label: Arc<str>,
     pub status: NodeStatus,
+}
+
+impl FrameRecord {
+    /// The path of its composite.
+    pub fn composite(&self) -> &str {
+        self.path.rsplit_once('.').map_or("", |(composite, _)| composite)
+    }
+}
+
+/// Counts the frames of composites, including those that have not started and so have no entry.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FrameCounts {
+    counted: NodeCounts,
+    /// The status of the current composite, and the number of its frames that are not counted yet.
+    composite: NodeStatus,
+    remaining: u32,
+}
+
+impl FrameCounts {
+    /// Continues with the frames of this composite.
+    pub fn open(&mut self, composite: &NodeRecord) {
+        let (counted, remaining) = (self.counts(), composite.frame_count);
+        *self = FrameCounts { counted, composite: composite.status, remaining };
+    }
+
+    /// Returns how many of the frames count. That of a reducer, which follows the items, does not.
+    pub fn add(&mut self, status: NodeStatus, frames: u32) -> u32 {
+        let frames = frames.min(self.remaining);
+        self.remaining -= frames;
+        self.counted.add(status, frames.into());
+        frames
+    }
+
+    pub fn counts(&self) -> NodeCounts {
+        let mut counts = self.counted;
+        match self.composite {
+            // A loop that has ended early needed no more iterations.
+            NodeStatus::Succeeded => {}
+            status if status.has_ended() => counts.skipped += u64::from(self.remaining),
+            _ => counts.waiting += u64::from(self.remaining),
+        }
+        counts
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -1,13 +1,17 @@
 //! The timeline of a run: its steps as rows, each with the times at which it waited and ran.
 
+mod critical_path;
+mod time_range;
+
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::json::StepIndex;
+use self::critical_path::{Lateness, NodeEnd, critical_nodes};
+pub use self::time_range::TimeRange;
 use super::{AttemptRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold};
 use crate::cache_status::CacheStatus;
-use crate::graph::{Graph, NodeKind, Section};
+use crate::graph::{Graph, NodeKind, Section, StepKind};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::time::WallTime;
 use crate::value::Value;
@@ -23,6 +27,8 @@ pub struct TimelineQuery {
     /// The number of rows to skip.
     pub offset: usize,
     pub limit: usize,
+    /// Sorts failed rows first, then critical ones.
+    pub failed_first: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,8 +36,6 @@ pub struct Timeline {
     pub rows: Vec<TimelineRow>,
     /// The number of rows in this part with the requested statuses.
     pub total: u64,
-    /// The description of the step at the requested path; empty if it has none.
-    pub description: String,
 }
 
 /// A step, or a frame of a composite.
@@ -55,6 +59,9 @@ pub struct TimelineRow {
     pub counts: NodeCounts,
     /// The cache hits here and inside.
     pub cached_count: u32,
+    /// Whether it is on the critical path of the whole run.
+    pub is_critical: bool,
+    pub kind: StepKind,
 }
 
 /// Collects the rows of one part of a run from its run log.
@@ -72,19 +79,26 @@ pub fn timeline<E>(
         })?;
     }
     builder.compute_ready_times();
-    let rows = builder.rows.into_iter().zip(builder.on_page);
-    let rows = rows.filter_map(|(row, is_on_page)| is_on_page.then_some(row)).collect();
-    let index = (!graph.step_descriptions.is_empty()).then(|| StepIndex::of(graph));
-    let description = index.and_then(|index| index.description(&query.path)).unwrap_or_default();
-    Ok(Timeline { rows, total: builder.total as u64, description: description.to_owned() })
+    builder.mark_critical_path();
+    let rows = builder.rows.into_iter().zip(builder.is_candidate);
+    let mut rows: Vec<_> = rows.filter_map(|(row, is_kept)| is_kept.then_some(row)).collect();
+    if query.failed_first {
+        rows.sort_by_cached_key(|row| (row.status != NodeStatus::Failed, !row.is_critical));
+        rows = rows.into_iter().skip(query.offset).take(query.limit).collect();
+    }
+    Ok(Timeline { rows, total: builder.total as u64 })
+}
+
+/// The start of a retry: older attempts belong to an earlier generation. The first generation has
+/// no such limit, since the clocks of workers differ.
+fn generation_start(record: &RunRecord) -> WallTime {
+    if record.generation == 0 { WallTime(i64::MIN) } else { record.submitted_at }
 }
 
 /// Builds the rows of one part of a run from its entries.
 struct TimelineBuilder<'a> {
     query: &'a TimelineQuery,
     submitted_at: WallTime,
-    /// The start of a retry: older attempts belong to an earlier generation. The first generation
-    /// has no such limit, since the clocks of workers differ.
     generation_start: WallTime,
     /// The frames around the part, outermost first, starting with the root.
     levels: Vec<Level<'a>>,
@@ -94,11 +108,12 @@ struct TimelineBuilder<'a> {
     is_loop: bool,
     /// The number of matching rows so far, including those on other pages.
     total: usize,
-    /// The rows of the page. For a loop all of them.
+    /// The rows that may be on the page. For a loop all of them.
     rows: Vec<TimelineRow>,
     /// The node of each row; None for frames.
     nodes: Vec<Option<NodeNo>>,
-    on_page: Vec<bool>,
+    /// Whether each row is on the page or, if the rows are yet to be sorted, may be.
+    is_candidate: Vec<bool>,
     /// Whether the entries that follow belong to the last row.
     is_inside: bool,
 }
@@ -120,14 +135,17 @@ struct Level<'a> {
     iteration: Option<&'a str>,
     /// The end of the iterations before that one.
     iteration_ready: Option<WallTime>,
+    node_ends: Vec<NodeEnd>,
+    /// The key of the frame of `composite_node` that ends last, apart from that of a reducer.
+    last_frame: String,
+    last_frame_lateness: Option<Lateness>,
 }
 
 impl<'a> TimelineBuilder<'a> {
     fn new(graph: &'a Graph, query: &'a TimelineQuery, record: &RunRecord) -> TimelineBuilder<'a> {
         let path = &*query.path;
         let submitted_at = record.submitted_at;
-        let generation_start =
-            if record.generation == 0 { WallTime(i64::MIN) } else { submitted_at };
+        let generation_start = generation_start(record);
         let mut levels = vec![Level::new(graph, SectionNo(0), "")];
         let mut composite = None;
         let mut offset = 0;
@@ -156,7 +174,7 @@ impl<'a> TimelineBuilder<'a> {
             total: 0,
             rows: Vec::new(),
             nodes: Vec::new(),
-            on_page: Vec::new(),
+            is_candidate: Vec::new(),
             is_inside: false,
         }
     }
@@ -172,6 +190,9 @@ impl<'a> TimelineBuilder<'a> {
         let started_at = started_at.filter(|started_at| *started_at >= self.generation_start);
         for level in &mut self.levels {
             level.record_end(&path, end);
+            if let RunLogEntry::Node(node) = &entry {
+                level.record_lateness(node);
+            }
         }
         if self.is_row(&path) {
             self.add_row(entry);
@@ -198,19 +219,27 @@ impl<'a> TimelineBuilder<'a> {
         };
         let is_selected = self.query.statuses.is_empty() || self.query.statuses.contains(&status);
         let index = self.total.checked_sub(self.query.offset);
-        let is_on_page = is_selected && index.is_some_and(|index| index < self.query.limit);
+        let is_on_page = index.is_some_and(|index| index < self.query.limit);
+        let is_candidate = is_selected && (is_on_page || self.query.failed_first);
         self.total += usize::from(is_selected);
-        self.is_inside = is_on_page || self.is_loop;
+        self.is_inside = is_candidate || self.is_loop;
         if !self.is_inside {
             return;
         }
-        self.on_page.push(is_on_page);
-        self.nodes.push(self.levels.last().and_then(|level| level.current));
+        self.is_candidate.push(is_candidate);
+        let place = self.levels.last().and_then(|level| Some((level, level.current?)));
+        self.nodes.push(place.map(|(_, node)| node));
         self.rows.push(match entry {
-            RunLogEntry::Node(node) => node_row(node, self.generation_start),
+            RunLogEntry::Node(node) => {
+                let kind = place.map(|(level, node)| level.graph.step_kind(level.number, node));
+                TimelineRow {
+                    kind: kind.unwrap_or_default(),
+                    ..node_row(node, self.generation_start)
+                }
+            }
             RunLogEntry::Frame(frame) => {
-                let (label, status) = (frame.label, frame.status);
-                TimelineRow { path: frame.path, label, status, ..TimelineRow::default() }
+                let (label, status, kind) = (frame.label, frame.status, StepKind::Frame);
+                TimelineRow { path: frame.path, label, status, kind, ..TimelineRow::default() }
             }
             RunLogEntry::Repeated(_) => return,
         });
@@ -223,6 +252,29 @@ impl<'a> TimelineBuilder<'a> {
                 self.levels.last().is_some_and(|level| level.path != path)
             }
             _ => strip_ancestor(path, &self.query.path).is_some_and(|rest| !rest.contains('.')),
+        }
+    }
+
+    /// Marks the critical rows. There are none unless every frame around them is critical.
+    fn mark_critical_path(&mut self) {
+        for (depth, level) in self.levels.iter().enumerate() {
+            let is_critical = critical_nodes(level.graph, level.number, &level.node_ends);
+            let is_critical = |node: NodeNo| is_critical[node.0 as usize];
+            match (level.composite_node, self.levels.get(depth + 1)) {
+                (Some(composite), _) if !is_critical(composite) => return,
+                (_, Some(inner)) if !level.is_critical_frame(inner.path) => return,
+                (_, Some(_)) => {}
+                (Some(_), None) => {
+                    for row in &mut self.rows {
+                        row.is_critical = level.is_critical_frame(&row.path);
+                    }
+                }
+                (None, None) => {
+                    for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
+                        row.is_critical = node.is_some_and(is_critical);
+                    }
+                }
+            }
         }
     }
 
@@ -295,6 +347,9 @@ impl<'a> Level<'a> {
             composite_node: None,
             iteration: None,
             iteration_ready: None,
+            node_ends: vec![NodeEnd::default(); section.len() as usize],
+            last_frame: String::new(),
+            last_frame_lateness: None,
         }
     }
 
@@ -328,6 +383,40 @@ impl<'a> Level<'a> {
                 self.iteration_ready = *recorded;
             }
         }
+    }
+
+    /// Records how late a step ends, after [`Self::record_end`] has found its node.
+    fn record_lateness(&mut self, step: &NodeRecord) {
+        let (Some(path), Some(node)) = (strip_ancestor(&step.path, self.path), self.current) else {
+            return;
+        };
+        let (lateness, end) = (Lateness::of(step), &mut self.node_ends[node.0 as usize]);
+        end.lateness = end.lateness.max(lateness);
+        match path.split('.').nth(1) {
+            None => end.is_skipped = step.status == NodeStatus::Skipped,
+            Some(key) => {
+                if self.composite_node == Some(node)
+                    && lateness >= self.last_frame_lateness
+                    && !self.is_sequential(key)
+                {
+                    self.last_frame_lateness = lateness;
+                    key.clone_into(&mut self.last_frame);
+                }
+            }
+        }
+    }
+
+    /// Whether a frame of `composite_node` runs alone: an iteration, or that of a reducer.
+    fn is_sequential(&self, key: &str) -> bool {
+        let kind = self.composite_node.map(|node| self.section.kind(node));
+        let Some(NodeKind::Composite(composite)) = kind else { return false };
+        let composite = self.graph.composite(composite);
+        composite.is_loop() || (composite.is_map() && key.parse::<u32>().is_err())
+    }
+
+    fn is_critical_frame(&self, path: &str) -> bool {
+        let key = path.rsplit('.').next().unwrap_or_default();
+        key == self.last_frame || self.is_sequential(key)
     }
 
     /// The time from which each node could run. A node without attempts ends when it starts.

@@ -22,6 +22,7 @@ use super::archive::Archive;
 use crate::catch_up::missed_changes;
 use crate::explain;
 use crate::logs::{LogReader, stream_stored};
+use crate::steps::scan;
 
 /// An archive with the interface of a live run.
 pub struct ArchivedRuns {
@@ -141,6 +142,21 @@ impl RunAccess for ArchivedRuns {
         };
         let entries = archive.as_ref().unwrap_or(&self.archive).entries();
         stream_stored(entries, self.logs.clone(), query)
+    }
+
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        scan(self.archive.run_log()?, |run| crate::diagram::lay_out(run, request))
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        scan(self.archive.run_log()?, |run| crate::failures::list(run, request))
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        scan(self.archive.run_log()?, |run| crate::items::list(run, &*self.logs, request))
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {

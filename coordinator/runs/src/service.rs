@@ -197,6 +197,21 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         Some(Box::new(Runs(self.0.for_stream(closed)?)))
     }
 
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.diagram(request))
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.failures(request))
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.items(request))
+    }
+
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
         self.0.with_run(&check_run_id(&request.run_id)?, |access| access.metrics(request))
     }

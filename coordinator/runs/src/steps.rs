@@ -4,8 +4,23 @@ use dagmar_api::{RunLog, RunLogEntries, no_such_step};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use std::collections::HashMap;
+
+/// A run for one pass over its entries, which come from a run log or directly from the state.
+pub struct RunScan<'a> {
+    pub graph: &'a Graph,
+    pub record: &'a RunRecord,
+    pub entries: &'a mut dyn Iterator<Item = Result<RunLogEntry, Error>>,
+}
+
+pub fn scan<T>(
+    mut run_log: RunLog,
+    read: impl FnOnce(RunScan<'_>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let graph = run_log.decode_graph()?;
+    read(RunScan { graph: &graph, record: &run_log.record, entries: &mut run_log.entries })
+}
 
 /// Visits every step, including each step of frames that are stored folded.
 pub fn for_each_step(

@@ -37,6 +37,8 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/GetProgress", Roles(VIEWERS)),
     ("/dagmar.v1.DiagramService/GetTimeline", Roles(VIEWERS)),
     ("/dagmar.v1.DiagramService/GetDiagram", Roles(VIEWERS)),
+    ("/dagmar.v1.StepService/ListFailures", Roles(VIEWERS)),
+    ("/dagmar.v1.StepService/ListItems", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/WatchRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ReadLogs", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/CancelRun", Roles(SUBMITTERS)),
@@ -127,8 +129,9 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 12] = [
+const LEADER_ONLY: [&str; 13] = [
     "/dagmar.v1.DiagramService/",
+    "/dagmar.v1.StepService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.PipelineService/",
     // Output goes to every coordinator.

@@ -212,6 +212,7 @@ fn run_daemon(
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(RunGrpc::step_server(runs.clone()))
         .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(PoolGrpc::server(live.clone()))

@@ -1,7 +1,5 @@
 //! `dagmar.v1.DiagramService`: timelines and graphs of runs, for the web UI.
 
-use dagmar_api::RunService;
-use dagmar_diagram::{SvgLinks, draw};
 use dagmar_proto::convert::{timeline_query, timeline_response, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
@@ -31,15 +29,6 @@ impl DiagramService for RunGrpc {
         request: Request<v1::GetDiagramRequest>,
     ) -> Result<Response<v1::GetDiagramResponse>, Status> {
         let request = request.into_inner();
-        let run = parse_run_id(&request.run_id)?;
-        let draw = move |runs: &dyn RunService| {
-            let run_log = runs.run_log(&run)?;
-            let links = match &*request.link_prefix {
-                "" => SvgLinks::None,
-                address => SvgLinks::To(address),
-            };
-            draw(&run_log.decode_graph()?, run_log.entries, links)
-        };
-        Ok(Response::new(v1::GetDiagramResponse { svg: self.blocking(draw).await? }))
+        self.blocking(move |runs| runs.diagram(&request)).await.map(Response::new)
     }
 }

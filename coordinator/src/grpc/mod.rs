@@ -16,6 +16,7 @@ pub(crate) mod pipelines;
 pub(crate) mod pools;
 pub(crate) mod quotas;
 pub mod runs;
+pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod submit_yaml;
 pub(crate) mod watchdog;

@@ -21,6 +21,7 @@ use dagmar_proto::convert::{list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
+use dagmar_proto::v1::step_service_server::StepServiceServer;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -63,6 +64,11 @@ impl RunGrpc {
     /// The diagram service for the same runs.
     pub fn diagram_server(runs: Arc<dyn RunService>) -> DiagramServiceServer<RunGrpc> {
         DiagramServiceServer::new(RunGrpc::new(runs))
+    }
+
+    /// The step service for the same runs.
+    pub fn step_server(runs: Arc<dyn RunService>) -> StepServiceServer<RunGrpc> {
+        StepServiceServer::new(RunGrpc::new(runs))
     }
 
     /// Runs a query on the blocking pool.

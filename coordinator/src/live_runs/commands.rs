@@ -20,6 +20,7 @@ use dagmar_coordinator_core::{State, stored};
 use dagmar_daemon::{clock, user};
 use dagmar_proto::v1;
 use dagmar_runs::RunLaunch;
+use dagmar_runs::steps::RunScan;
 
 use super::explain::{self, Liveness, LockHolders};
 use crate::live_runs::{
@@ -184,6 +185,19 @@ impl LiveRuns {
         };
         self.handle.read_with_running_trials(list).map_err(|stopped| self.stopped_error(stopped))
     }
+
+    /// Reads the state without building a run log, because the web UI polls even large runs.
+    fn scan<T>(
+        &self,
+        run: &RunId,
+        read: impl FnOnce(RunScan<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (state, running_trials) = self.copy_of_run(run)?;
+        let view =
+            state.find_run(run).ok_or_else(|| no_such_run(run))?.with_running(&running_trials);
+        let mut entries = view.node_records().map(Ok);
+        read(RunScan { graph: view.graph(), record: &view.record(), entries: &mut entries })
+    }
 }
 
 impl RunAccess for LiveRuns {
@@ -192,13 +206,8 @@ impl RunAccess for LiveRuns {
         run_log_of(state, running_trials, run)
     }
 
-    /// Reads the state directly, because the web UI polls this even for large runs.
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
-        let (state, running_trials) = self.copy_of_run(run)?;
-        let view =
-            state.find_run(run).ok_or_else(|| no_such_run(run))?.with_running(&running_trials);
-        let entries = view.node_records().map(Ok);
-        timeline(view.graph(), &view.record(), entries, query)
+        self.scan(run, |run| timeline(run.graph, run.record, run.entries, query))
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
@@ -224,6 +233,25 @@ impl RunAccess for LiveRuns {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         log_streams::logs(self, run, query)
+    }
+
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        self.scan(&check_run_id(&request.run_id)?, |run| {
+            dagmar_runs::diagram::lay_out(run, request)
+        })
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        self.scan(&check_run_id(&request.run_id)?, |run| dagmar_runs::failures::list(run, request))
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        self.scan(&check_run_id(&request.run_id)?, |run| {
+            dagmar_runs::items::list(run, &*self.logs, request)
+        })
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {

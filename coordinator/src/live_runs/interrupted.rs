@@ -18,6 +18,7 @@ use dagmar_proto::v1;
 use dagmar_replica::LogEntry;
 use dagmar_runs::logs;
 use dagmar_runs::logs::LogReader;
+use dagmar_runs::steps::scan;
 
 use super::explain::{self, Liveness};
 use crate::live_runs::{no_such_run, progress_of, run_log_of};
@@ -99,6 +100,27 @@ impl RunAccess for InterruptedRuns {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         logs::stream_stored(self.run_log(run)?.entries, self.logs.clone(), query)
+    }
+
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        scan(self.run_log(&check_run_id(&request.run_id)?)?, |run| {
+            dagmar_runs::diagram::lay_out(run, request)
+        })
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        scan(self.run_log(&check_run_id(&request.run_id)?)?, |run| {
+            dagmar_runs::failures::list(run, request)
+        })
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        scan(self.run_log(&check_run_id(&request.run_id)?)?, |run| {
+            dagmar_runs::items::list(run, &*self.logs, request)
+        })
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {

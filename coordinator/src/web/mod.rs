@@ -42,7 +42,6 @@ const INDEX_HTML: &str = include_str!("../../../web/src/index.html");
 /// Paths of static assets, which reveal nothing about any run.
 const ROOT: &str = "/";
 const STYLE_PATH: &str = "/ui/style.css";
-const DIAGRAM_STYLE_PATH: &str = "/ui/diagram.css";
 /// The OpenAPI document, which is also the same in every cluster.
 const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
@@ -93,7 +92,7 @@ fn path_of(module: &str) -> String {
 
 /// Whether a path is a static asset. These are public, since they are the same in every cluster.
 pub fn is_static_asset(path: &str) -> bool {
-    [ROOT, STYLE_PATH, DIAGRAM_STYLE_PATH, OPENAPI_PATH].contains(&path)
+    [ROOT, STYLE_PATH, OPENAPI_PATH].contains(&path)
         || MODULES.iter().any(|(name, _)| path_of(name) == path)
 }
 
@@ -108,11 +107,7 @@ pub fn add_routes(methods: Router) -> Router {
     let mut assets = Router::new()
         .route(ROOT, get(async || index_response()))
         .route(STYLE_PATH, get(async || asset_response("text/css", STYLE)))
-        .route(OPENAPI_PATH, get(async || asset_response("application/json", &OPENAPI_JSON)))
-        .route(
-            DIAGRAM_STYLE_PATH,
-            get(async || asset_response("text/css", dagmar_diagram::DIAGRAM_CSS)),
-        );
+        .route(OPENAPI_PATH, get(async || asset_response("application/json", &OPENAPI_JSON)));
     for (name, text) in MODULES {
         assets = assets
             .route(&path_of(name), get(async move || asset_response("text/javascript", text)));
@@ -170,7 +165,7 @@ mod tests {
     #[test]
     fn the_web_ui_is_small() {
         let modules: usize = MODULES.iter().map(|(_, text)| text.len()).sum();
-        let total = modules + STYLE.len() + INDEX_HTML.len() + dagmar_diagram::DIAGRAM_CSS.len();
+        let total = modules + STYLE.len() + INDEX_HTML.len();
         assert!(total < 300_000, "{total} bytes, before they are compressed");
     }
 }

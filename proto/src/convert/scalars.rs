@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::graph::{EdgeKind, StepKind};
 use dagmar_common::ids::{Digest, Fence, RequestId};
 use dagmar_common::lease::{ExitReason, LeaseState, LeaseVerdict, LogRange, OutputSource};
 use dagmar_common::member::Role;
@@ -154,6 +155,20 @@ wire_enum! {
 wire_enum! {
     RunStatus <=> RunStatus, run_status_to_wire, run_status_from_wire, "status":
     Running, Succeeded, Failed, Cancelled
+}
+
+wire_enum! {
+    StepKind <=> StepKind, step_kind_to_wire, step_kind_from_wire, "kind":
+    Command, Python, Notebook, Approval, Wait, Run, Stub, Map, Loop, Group, Frame
+}
+
+pub fn edge_kind_to_wire(kind: EdgeKind) -> i32 {
+    i32::from(match kind {
+        EdgeKind::Next => v1::EdgeKind::Next,
+        EdgeKind::OnFailure => v1::EdgeKind::OnFailure,
+        EdgeKind::Needs => v1::EdgeKind::Needs,
+        EdgeKind::State => v1::EdgeKind::State,
+    })
 }
 
 wire_enum! {

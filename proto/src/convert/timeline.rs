@@ -8,8 +8,8 @@ use dagmar_common::step_path::{format_step_path, parse_step_path, to_dot_path};
 
 use super::MalformedMessage;
 use super::scalars::{
-    node_status_from_wire, node_status_to_wire, timestamp, values_from_wire, values_to_wire,
-    wall_time,
+    node_status_from_wire, node_status_to_wire, step_kind_from_wire, step_kind_to_wire, timestamp,
+    values_from_wire, values_to_wire, wall_time,
 };
 use crate::v1;
 
@@ -26,6 +26,7 @@ pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, 
         statuses: statuses.map_err(|error| Error::new(Code::Usage, error.to_string()))?,
         offset: usize::try_from(request.offset).unwrap_or(usize::MAX),
         limit: limit.min(PAGE_SIZE_MAX) as usize,
+        failed_first: request.failed_first,
     })
 }
 
@@ -36,12 +37,13 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
         statuses: query.statuses.iter().map(|status| node_status_to_wire(*status)).collect(),
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         offset: query.offset as u64,
+        failed_first: query.failed_first,
     }
 }
 
 pub fn timeline_from_wire(response: v1::GetTimelineResponse) -> Result<Timeline, MalformedMessage> {
     let rows = response.rows.into_iter().map(TimelineRow::try_from).collect::<Result<_, _>>()?;
-    Ok(Timeline { rows, total: response.total_size, description: response.description })
+    Ok(Timeline { rows, total: response.total_size })
 }
 
 /// Values can be large, so only the row at `path` includes them.
@@ -62,7 +64,6 @@ pub fn timeline_response(
         summary: Some(summary.into()),
         rows: timeline.rows.iter().map(row).collect(),
         total_size: timeline.total,
-        description: timeline.description.clone(),
     }
 }
 
@@ -82,6 +83,8 @@ impl From<&TimelineRow> for v1::TimelineRow {
             frame_count: row.frame_count,
             cached_count: row.cached_count,
             counts: Some(row.counts.into()),
+            is_critical: row.is_critical,
+            kind: step_kind_to_wire(row.kind),
         }
     }
 }
@@ -104,6 +107,8 @@ impl TryFrom<v1::TimelineRow> for TimelineRow {
             frame_count: row.frame_count,
             cached_count: row.cached_count,
             counts: row.counts.unwrap_or_default().into(),
+            is_critical: row.is_critical,
+            kind: step_kind_from_wire(row.kind)?,
         })
     }
 }

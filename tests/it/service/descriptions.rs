@@ -1,6 +1,5 @@
 //! The `description` of steps.
 
-use dagmar_common::record::timeline::TimelineQuery;
 use serde_json::Value as Json;
 
 use super::on_each_backend;
@@ -30,14 +29,6 @@ steps:
         let log = target.dagmar(&["show", "r", "-o", "json"]).out;
         let log: Json = serde_json::from_str(&log).unwrap();
         assert_eq!(log["steps"]["each"]["description"], "One for each item");
-        for (path, description) in [
-            ("each", "One for each item"),
-            ("each.0", ""),
-            ("each.0.fit", "Fits <b>\nin \u{1b}[31mred"),
-        ] {
-            let query = TimelineQuery { path: path.into(), limit: 10, ..TimelineQuery::default() };
-            assert_eq!(target.service.timeline(&run, &query).unwrap().description, description);
-        }
     });
 }
 

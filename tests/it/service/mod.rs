@@ -8,6 +8,7 @@ mod lifecycle;
 mod metrics;
 mod retention;
 mod retry;
+mod run_views;
 mod step_paths;
 
 use std::sync::Arc;

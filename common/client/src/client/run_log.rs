@@ -10,11 +10,20 @@ use dagmar_proto::convert::{MalformedMessage, timeline_from_wire, timeline_reque
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
 use dagmar_proto::v1::get_run_response::Part;
+use dagmar_proto::v1::step_service_client::StepServiceClient;
 
-use super::{RESPONSE_BYTES_MAX, malformed_error};
+use super::{Connection, RESPONSE_BYTES_MAX, malformed_error};
 use crate::Client;
 
 impl Client {
+    pub(super) fn diagram_service(&self) -> DiagramServiceClient<Connection> {
+        DiagramServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
+    pub(super) fn step_service(&self) -> StepServiceClient<Connection> {
+        StepServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
     pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
         let stream =
@@ -63,12 +72,11 @@ impl Client {
                 (query.offset + timeline.rows.len(), query.limit - timeline.rows.len());
             let query = TimelineQuery { offset: skip, limit, ..query.clone() };
             let request = timeline_request(run, &query);
-            let mut service = DiagramServiceClient::new(self.connection())
-                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let mut service = self.diagram_service();
             let response = self.call(|_| async move { service.get_timeline(request).await })?;
             let page = timeline_from_wire(response).map_err(malformed_error)?;
             let is_last = page.rows.is_empty();
-            (timeline.total, timeline.description) = (page.total, page.description);
+            timeline.total = page.total;
             timeline.rows.extend(page.rows);
             if is_last || timeline.rows.len() >= query.limit.min(page.total as usize) {
                 return Ok(timeline);

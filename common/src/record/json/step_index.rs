@@ -19,6 +19,11 @@ impl<'a> StepIndex<'a> {
         StepIndex { graph, sections: graph.sections.iter().map(index).collect() }
     }
 
+    /// The node at a dot path.
+    pub fn locate(&self, path: &str) -> Option<(SectionNo, NodeNo)> {
+        self.find(SectionNo(0), path)
+    }
+
     /// The kind of the node at a dot path.
     pub fn kind(&self, path: &str) -> Option<NodeKind> {
         let (section, node) = self.find(SectionNo(0), path)?;

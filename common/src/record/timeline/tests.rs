@@ -3,7 +3,8 @@
 use super::super::fixture;
 use super::super::json::tests::graph;
 use super::*;
-use crate::graph::{CompositeMode, Condition};
+use crate::graph::{CompositeMode, Condition, EdgeKind, SectionBuilder};
+use crate::ids::LogIndex;
 use crate::record::ApprovalDecision;
 
 const SUBMIT_TIME: i64 = 1_763_640_131_869_129;
@@ -14,8 +15,12 @@ fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
 }
 
 fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<String> {
-    let query =
-        TimelineQuery { path: path.to_owned(), statuses: statuses.to_vec(), limit: 10, offset: 0 };
+    let query = TimelineQuery {
+        path: path.to_owned(),
+        statuses: statuses.to_vec(),
+        limit: 10,
+        ..<_>::default()
+    };
     let entries = fixture::run_log().into_iter().map(Ok::<_, ()>);
     let timeline = timeline(&graph(), record, entries, &query).unwrap();
     let time =
@@ -161,4 +166,46 @@ fn a_frame_lasts_until_an_approval_inside_is_decided() {
         (rows[0].started_at, rows[0].ended_at),
         (Some(WallTime(SUBMIT_TIME + 10_299)), Some(decided_at))
     );
+}
+
+/// The paths of the critical rows, in the order of `failed_first`.
+fn critical(graph: &Graph, run_log: &[RunLogEntry], path: &str) -> String {
+    let query = TimelineQuery { path: path.into(), limit: 9, failed_first: true, ..<_>::default() };
+    let entries = run_log.iter().cloned().map(Ok::<_, ()>);
+    let rows = timeline(graph, &fixture::record(), entries, &query).unwrap().rows;
+    let rows = rows.iter().filter(|row| row.is_critical);
+    rows.map(|row| &*row.path).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn the_critical_path_follows_the_dependency_that_ended_last() {
+    let mut section = SectionBuilder::default();
+    let [slow, quick, join, side] =
+        ["slow", "quick", "join", "side"].map(|name| section.node(name, NodeKind::Stub, true));
+    for (from, to) in [(slow, join), (quick, join), (quick, side)] {
+        section.edge(from, EdgeKind::Needs, to);
+    }
+    let graph = Graph { sections: vec![section.finish()], ..Graph::default() }.finish();
+    let path_if_side_is = |status: NodeStatus| {
+        let ended = |(name, index): (&str, u64)| NodeRecord {
+            end_index: Some(LogIndex(index)),
+            ..fixture::plain_node(name)
+        };
+        let mut nodes = [("slow", 5), ("quick", 3), ("join", 9), ("side", 7)].map(ended);
+        nodes[3].status = status;
+        critical(&graph, &nodes.map(RunLogEntry::Node), "")
+    };
+    assert_eq!(path_if_side_is(NodeStatus::Succeeded), "slow join");
+    assert_eq!(path_if_side_is(NodeStatus::Leased), "quick side");
+}
+
+#[test]
+fn the_critical_path_continues_into_the_last_item_or_every_iteration() {
+    let (mut graph, run_log) = (graph(), fixture::run_log());
+    let paths = |graph: &Graph| ["", "m", "m.0", "m.1"].map(|path| critical(graph, &run_log, path));
+    assert_eq!(paths(&graph), ["m extract", "m.1", "", "m.1.w"]);
+    let body = SectionNo(1);
+    graph.composites[0].mode =
+        CompositeMode::Loop { body, max_iterations: 2, break_on: None, index_as: None };
+    assert_eq!(paths(&graph), ["m extract", "m.1 m.0", "m.0.w", "m.1.w"]);
 }

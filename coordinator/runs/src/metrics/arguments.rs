@@ -18,7 +18,7 @@ const LARGE_VALUE_KEY: &str = "dagmar_value";
 /// Finds the stored value of an entry of `with`.
 type Lookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
 
-pub(super) struct Arguments<'a> {
+pub(crate) struct Arguments<'a> {
     graph: &'a Graph,
     record: &'a RunRecord,
     /// The frames around the current entry of the run log, outermost first.

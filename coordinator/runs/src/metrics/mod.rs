@@ -15,6 +15,7 @@ use crossbeam_channel::{Sender, bounded};
 use dagmar_api::{MetricPages, RunLog, StepFilter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
+use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
 use dagmar_common::record::display::describe_references;
 use dagmar_common::record::watch::LogText;
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
@@ -25,7 +26,7 @@ use dagmar_daemon::spawn_thread;
 use dagmar_proto::convert::{attempt_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
-use self::arguments::Arguments;
+pub(crate) use self::arguments::Arguments;
 use self::series::Series;
 use crate::logs::{LogReader, read_attempt};
 use crate::steps::TaskIndex;
@@ -161,6 +162,30 @@ fn read_row(
     }
     row.metrics = all.iter_mut().map(|(name, it)| it.take(name, request.max_points)).collect();
     Ok(row)
+}
+
+/// The last value of each metric of a step's last attempt, as JSON, without large values. Only a
+/// running attempt needs `logs`.
+pub(crate) fn last_values(
+    node: &NodeRecord,
+    logs: Option<&dyn LogReader>,
+) -> BTreeMap<String, String> {
+    let Some(source) = MetricSource::all_of(node).pop() else { return BTreeMap::new() };
+    let mut values = BTreeMap::<String, String>::new();
+    let is_running = source.attempt.is_some_and(|it| it.status == AttemptStatus::Running);
+    if let Some(logs) = logs.filter(|_| is_running) {
+        let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+            read_attempt(logs, attempt, visit)
+        };
+        // If the log cannot be read, the values appear when the attempt ends.
+        let _ = source.for_each_value(&read_log, &mut |value| {
+            value.json.clone_into(step_metrics::entry(&mut values, value.name));
+        });
+    }
+    let summary = source.summary.into_iter().flat_map(|summary| summary.metrics);
+    values.extend(summary.map(|(name, last)| (name, last.json)));
+    values.retain(|_, json| json.len() <= REPEATED_VALUE_BYTES_MAX);
+    values
 }
 
 /// The page that is being filled.

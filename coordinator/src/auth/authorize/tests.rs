@@ -85,6 +85,8 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/RetryRun               ..soa..
 /dagmar.v1.RunService/SubmitRun              ..soa..
 /dagmar.v1.RunService/WatchRun               .vsoa..
+/dagmar.v1.StepService/ListFailures          .vsoa..
+/dagmar.v1.StepService/ListItems             .vsoa..
 /dagmar.v1.WorkerAdminService/DrainWorker    ...oa..
 /dagmar.v1.WorkerAdminService/GetQueue       .vsoa..
 /dagmar.v1.WorkerAdminService/ListWorkers    .vsoa..

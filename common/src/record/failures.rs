@@ -1,0 +1,160 @@
+//! The search for the failed steps of a run: the causes, without the composites that they fail.
+
+use super::json::StepIndex;
+use super::{FrameRecord, NodeRecord, NodeStatus, RunLogEntry};
+use crate::graph::{EdgeKind, Graph, NodeKind, Section, is_inside};
+use crate::ids::NodeNo;
+
+/// Of equal frames that have failed, this many are reported one by one.
+pub const UNFOLDED_FAILURES_MAX: usize = 100;
+
+/// A failed step, or a failed composite in which no step has failed.
+#[derive(Clone, Debug)]
+pub struct FailedStep {
+    pub node: NodeRecord,
+    /// The frames around it, outermost first, each with the status of its composite.
+    pub frames: Vec<(FrameRecord, NodeStatus)>,
+    /// More than 1 if it also stands for the same step in the equal frames that follow.
+    pub count: u64,
+}
+
+impl FailedStep {
+    /// Whether a composite around it has succeeded nevertheless.
+    pub fn is_tolerated(&self) -> bool {
+        self.frames.iter().any(|(_, composite)| *composite == NodeStatus::Succeeded)
+    }
+
+    /// Whether the failure does not fail the run, as far as is known yet.
+    pub fn is_handled(&self, graph: &Graph, index: &StepIndex<'_>) -> bool {
+        let composites = self.frames.iter().map(|(frame, status)| (frame.composite(), *status));
+        let mut steps = composites.chain([(&*self.node.path, NodeStatus::Failed)]);
+        let handles = |(path, status): (&str, NodeStatus)| {
+            let Some((section, node)) = index.locate(path) else { return false };
+            let section = graph.section(section);
+            let may_tolerate = matches!(section.kind(node), NodeKind::Composite(composite)
+                if graph.composite(composite).allowance().is_some());
+            (may_tolerate && !status.has_ended()) || recovers(section, node)
+        };
+        self.is_tolerated() || steps.any(handles)
+    }
+}
+
+/// Whether a node has an `on_failure` that does not lead to a `fail` terminal.
+fn recovers(section: &Section, node: NodeNo) -> bool {
+    let follow = |node: NodeNo, kind: EdgeKind| {
+        section.edges(node).iter().find(|edge| edge.0 == kind).map(|(_, target)| target)
+    };
+    let handler = follow(node, EdgeKind::OnFailure);
+    let chain = std::iter::successors(handler, |node| follow(*node, EdgeKind::Next));
+    chain.last().is_some_and(|last| section.kind(last) != NodeKind::Fail)
+}
+
+/// Finds the failed steps in the entries of a run log.
+#[derive(Debug, Default)]
+pub struct FailureFinder {
+    frames: Vec<(FrameRecord, NodeStatus)>,
+    /// The composites around the current entry, outermost first.
+    composites: Vec<(std::sync::Arc<str>, NodeStatus)>,
+    /// The innermost failed composite, until a failure inside explains it.
+    unexplained: Option<FailedStep>,
+}
+
+impl FailureFinder {
+    /// Must be called with every entry, in order.
+    pub fn push(&mut self, entry: &RunLogEntry, found: &mut dyn FnMut(FailedStep)) {
+        match entry {
+            RunLogEntry::Node(node) => self.push_node(node, 1, found),
+            RunLogEntry::Frame(frame) => self.enter(frame.clone()),
+            RunLogEntry::Repeated(repeated) => {
+                if repeated.nodes.iter().all(|node| node.status != NodeStatus::Failed) {
+                    return;
+                }
+                let rest = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
+                for (number, (frame, nodes)) in (1..=UNFOLDED_FAILURES_MAX).zip(repeated.unfold()) {
+                    self.enter(frame);
+                    let count = if number == UNFOLDED_FAILURES_MAX { 1 + rest } else { 1 };
+                    nodes.iter().for_each(|node| self.push_node(node, count, found));
+                }
+            }
+        }
+    }
+
+    /// The last failure, if only the end of the run log reveals it.
+    pub fn finish(&mut self) -> Option<FailedStep> {
+        self.unexplained.take()
+    }
+
+    fn enter(&mut self, frame: FrameRecord) {
+        self.frames.retain(|(outer, _)| is_inside(&frame.path, &outer.path));
+        self.composites.retain(|(outer, _)| is_inside(&frame.path, outer));
+        let status = self.composites.last().map(|(_, status)| *status).unwrap_or_default();
+        self.frames.push((frame, status));
+    }
+
+    fn push_node(&mut self, node: &NodeRecord, count: u64, found: &mut dyn FnMut(FailedStep)) {
+        if node.frame_count > 0 {
+            self.composites.retain(|(outer, _)| is_inside(&node.path, outer));
+            self.composites.push((node.path.clone(), node.status));
+        }
+        if node.status != NodeStatus::Failed {
+            return;
+        }
+        if let Some(composite) = self.unexplained.take()
+            && !is_inside(&node.path, &composite.node.path)
+        {
+            found(composite);
+        }
+        self.frames.retain(|(outer, _)| is_inside(&node.path, &outer.path));
+        let failure = FailedStep { node: node.clone(), frames: self.frames.clone(), count };
+        if node.frame_count > 0 {
+            self.unexplained = Some(failure);
+        } else {
+            found(failure);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{RepeatedFrames, fixture};
+    use super::*;
+
+    fn find(entries: &[RunLogEntry]) -> Vec<FailedStep> {
+        let (mut finder, mut found) = (FailureFinder::default(), Vec::new());
+        entries.iter().for_each(|entry| finder.push(entry, &mut |failure| found.push(failure)));
+        found.extend(finder.finish());
+        found
+    }
+
+    fn failed(path: &str, frame_count: u32) -> NodeRecord {
+        NodeRecord { status: NodeStatus::Failed, frame_count, ..fixture::plain_node(path) }
+    }
+
+    #[test]
+    fn a_composite_is_a_failure_only_if_nothing_inside_has_failed() {
+        let mut entries = fixture::run_log();
+        entries.extend([failed("loop", 3), failed("other", 1)].map(RunLogEntry::Node));
+        let found = find(&entries);
+        let paths: Vec<&str> = found.iter().map(|failure| &*failure.node.path).collect();
+        assert_eq!(paths, ["m.1.w", "loop", "other"]);
+        assert_eq!(&*found[0].frames[0].0.label, "2");
+        assert!(!found[0].is_tolerated() && found[1].frames.is_empty());
+    }
+
+    #[test]
+    fn equal_frames_are_all_counted() {
+        let map = NodeRecord { frame_count: 5_000, ..fixture::plain_node("m") };
+        let repeated = RepeatedFrames {
+            composite: "m".into(),
+            first_index: 0,
+            count: 5_000,
+            labels: Vec::new(),
+            status: NodeStatus::Failed,
+            nodes: vec![failed("w", 0)],
+        };
+        let found = find(&[RunLogEntry::Node(map), RunLogEntry::Repeated(repeated)]);
+        assert_eq!((found.len(), &*found[1].node.path), (UNFOLDED_FAILURES_MAX, "m.1.w"));
+        assert_eq!(found.iter().map(|failure| failure.count).sum::<u64>(), 5_000);
+        assert!(found.iter().all(FailedStep::is_tolerated));
+    }
+}

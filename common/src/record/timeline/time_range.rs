@@ -1,0 +1,54 @@
+//! The time during which a set of steps ran.
+
+use super::{end_time, generation_start, start_time};
+use crate::record::{NodeRecord, RunRecord};
+use crate::time::WallTime;
+
+/// From the first start to the last end. Results that a retry has kept count only if no step ran
+/// again, so that the pause before the retry is not included.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimeRange {
+    current: Bounds,
+    kept: Bounds,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Bounds {
+    start: Option<WallTime>,
+    end: Option<WallTime>,
+}
+
+impl TimeRange {
+    pub fn of(node: &NodeRecord, run: &RunRecord) -> TimeRange {
+        let since = generation_start(run);
+        // The start of a running attempt is 0 until its worker reports it.
+        let start = start_time(node, since).filter(|start| start.0 > 0);
+        let is_decided = node.status.has_ended() && (start.is_some() || node.approval.is_some());
+        let bounds = Bounds { start, end: end_time(node).filter(|_| is_decided) };
+        if start.or(bounds.end) >= Some(since) {
+            TimeRange { current: bounds, ..TimeRange::default() }
+        } else {
+            TimeRange { kept: bounds, ..TimeRange::default() }
+        }
+    }
+
+    pub fn include(&mut self, other: TimeRange) {
+        for (own, other) in [(&mut self.current, other.current), (&mut self.kept, other.kept)] {
+            own.start = own.start.into_iter().chain(other.start).min();
+            own.end = own.end.max(other.end);
+        }
+    }
+
+    pub fn start(&self) -> Option<WallTime> {
+        self.bounds().start
+    }
+
+    /// The last end of a step that has ended.
+    pub fn end(&self) -> Option<WallTime> {
+        self.bounds().end
+    }
+
+    fn bounds(&self) -> Bounds {
+        if self.current == Bounds::default() { self.kept } else { self.current }
+    }
+}

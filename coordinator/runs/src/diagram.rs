@@ -1,0 +1,59 @@
+//! The layout of a run's graph with the states of its steps, for the web UI.
+
+use dagmar_common::error::Error;
+use dagmar_common::step_path::{format_step_path, to_dot_path};
+use dagmar_diagram::{Diagram, Line, Shape, ShapeKind, ShapeState, StepStates};
+use dagmar_proto::convert::{edge_kind_to_wire, node_status_to_wire, step_kind_to_wire, timestamp};
+use dagmar_proto::v1;
+
+use crate::steps::RunScan;
+
+pub fn lay_out(
+    run: RunScan<'_>,
+    request: &v1::GetDiagramRequest,
+) -> Result<v1::GetDiagramResponse, Error> {
+    let folded = request.folded.iter().map(|id| to_dot_path(id)).collect();
+    let diagram = Diagram::for_web_ui(run.graph, &folded)?;
+    let states = StepStates::with_times(&diagram, run.record, run.entries)?;
+    let unknown = ShapeState::default();
+    let node = |shape: &Shape| node(shape, states.get(&shape.path).unwrap_or(&unknown));
+    Ok(v1::GetDiagramResponse {
+        width: diagram.width as f32,
+        height: diagram.height as f32,
+        nodes: diagram.shapes.iter().map(node).collect(),
+        edges: diagram.lines.iter().map(edge).collect(),
+    })
+}
+
+fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {
+    let outermost_map = shape.path.split_once(".*.").map(|(map, _)| map);
+    let path = outermost_map.map(|map| state.first_failed.as_deref().unwrap_or(map));
+    v1::DiagramNode {
+        id: format_step_path(&shape.path),
+        path: format_step_path(path.unwrap_or(&shape.path)),
+        name: shape.name.clone(),
+        note: shape.note.clone(),
+        description: shape.description.clone(),
+        kind: step_kind_to_wire(shape.step_kind),
+        is_group: matches!(shape.kind, ShapeKind::Box | ShapeKind::Branch),
+        is_folded: shape.kind == ShapeKind::Folded,
+        x: shape.x as f32,
+        y: shape.y as f32,
+        width: shape.width as f32,
+        height: shape.height as f32,
+        status: state.status.map_or(0, node_status_to_wire),
+        counts: Some(state.frames().unwrap_or(state.counts).into()),
+        cached_count: state.cached_count,
+        start_time: state.times.start().map(timestamp),
+        end_time: state.times.end().filter(|_| state.has_ended()).map(timestamp),
+    }
+}
+
+fn edge(line: &Line) -> v1::DiagramEdge {
+    v1::DiagramEdge {
+        source: format_step_path(&line.source),
+        target: format_step_path(&line.target),
+        kind: edge_kind_to_wire(line.kind),
+        points: line.points.iter().flat_map(|(x, y)| [*x as f32, *y as f32]).collect(),
+    }
+}

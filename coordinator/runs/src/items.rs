@@ -1,0 +1,341 @@
+//! The items, branches or iterations of a composite as a table of their arguments and metrics.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_api::no_such_step;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{NodeKind, is_inside};
+use dagmar_common::record::display::failure_summary;
+use dagmar_common::record::json::StepIndex;
+use dagmar_common::record::timeline::TimeRange;
+use dagmar_common::record::{
+    FrameCounts, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold,
+};
+use dagmar_common::step_metrics;
+use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_common::time::Span;
+use dagmar_proto::convert::{duration, node_status_to_wire};
+use dagmar_proto::v1;
+
+use crate::logs::LogReader;
+use crate::metrics::{Arguments, last_values};
+use crate::steps::RunScan;
+
+const PAGE_SIZE_DEFAULT: usize = 50;
+const PAGE_SIZE_MAX: usize = 1_000;
+const ARGUMENT_NAMES_MAX: usize = 20;
+const METRIC_NAMES_MAX: usize = 50;
+/// The running attempts whose logs one call reads. Others have no metrics until they end.
+const LOGS_READ_MAX: usize = 200;
+
+pub fn list(
+    run: RunScan<'_>,
+    logs: &dyn LogReader,
+    request: &v1::ListItemsRequest,
+) -> Result<v1::ListItemsResponse, Error> {
+    let path = parse_step_path(&request.path)?;
+    let RunScan { graph, record, entries } = run;
+    let index = StepIndex::of(graph);
+    let (mut table, mut arguments) = (Table::new(request)?, Arguments::new(graph, record));
+    let (mut frames, mut item) = (None::<FrameCounts>, None::<Item>);
+    let mut logs_read = 0;
+    let mut visit = |entry: RunLogEntry| {
+        match entry {
+            RunLogEntry::Frame(frame) => {
+                if frame.composite() == path {
+                    table.extend(item.take());
+                    let is_item = frames.as_mut().is_some_and(|it| it.add(frame.status, 1) > 0);
+                    item = is_item.then(|| Item::new(frame.clone()));
+                }
+                arguments.enter(frame);
+            }
+            RunLogEntry::Node(node) if *node.path == *path => {
+                frames.get_or_insert_default().open(&node);
+            }
+            RunLogEntry::Node(node) => {
+                let Some(item) = item.as_mut().filter(|it| is_inside(&node.path, &it.frame.path))
+                else {
+                    return Ok(());
+                };
+                item.add_step(&node, record);
+                let Some(NodeKind::Task(task)) = index.kind(&node.path) else { return Ok(()) };
+                logs_read += usize::from(node.status == NodeStatus::Leased);
+                item.add_task(&node, Some(logs).filter(|_| logs_read <= LOGS_READ_MAX));
+                // The items of an inner map say nothing about this one.
+                let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
+                if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
+                    let attempt = node.deciding_attempt();
+                    item.arguments.extend(arguments.of(&node.path, graph.task(task), attempt));
+                }
+            }
+            RunLogEntry::Repeated(_) => {}
+        }
+        Ok::<(), Error>(())
+    };
+    let mut has_entered = false;
+    for entry in entries {
+        let entry = entry?;
+        if is_inside(entry.path(), &path) {
+            has_entered = true;
+        } else if has_entered {
+            break;
+        } else if !is_inside(&path, entry.path()) {
+            continue;
+        }
+        unfold(entry, &mut visit)?;
+    }
+    table.extend(item);
+    let frames = frames.ok_or_else(|| no_such_step(&record.run_id, &path))?;
+    if !matches!(index.kind(&path), Some(NodeKind::Composite(_))) {
+        let message = format!("{} has no items, branches or iterations", sanitize(&request.path));
+        return Err(Error::new(Code::Usage, message).with_help("use the path of a composite step"));
+    }
+    Ok(v1::ListItemsResponse { counts: Some(frames.counts().into()), ..table.finish() })
+}
+
+/// A frame, and what its steps have contributed so far.
+struct Item {
+    frame: FrameRecord,
+    times: TimeRange,
+    arguments: BTreeMap<String, String>,
+    metrics: BTreeMap<String, String>,
+    /// The path of the last step, and the number of steps.
+    steps: Option<(Arc<str>, u64)>,
+    /// The path and the error of the first failed step.
+    failure: Option<(Arc<str>, String)>,
+    /// None until it has a task that was not skipped.
+    is_cached: Option<bool>,
+}
+
+impl Item {
+    fn new(frame: FrameRecord) -> Item {
+        let (times, arguments, metrics) = Default::default();
+        Item { frame, times, arguments, metrics, steps: None, failure: None, is_cached: None }
+    }
+
+    fn add_step(&mut self, node: &NodeRecord, run: &RunRecord) {
+        self.times.include(TimeRange::of(node, run));
+        let count = self.steps.as_ref().map_or(0, |(_, count)| *count);
+        self.steps = Some((node.path.clone(), count + 1));
+        // A failed step explains the failure of the composite around it.
+        if node.status == NodeStatus::Failed
+            && self.frame.status != NodeStatus::Succeeded
+            && self.failure.as_ref().is_none_or(|(outer, _)| is_inside(&node.path, outer))
+        {
+            self.failure = Some((node.path.clone(), failure_summary(node)));
+        }
+    }
+
+    fn add_task(&mut self, node: &NodeRecord, logs: Option<&dyn LogReader>) {
+        if node.status != NodeStatus::Skipped {
+            let is_hit = CacheStatus::is_hit_in(&node.outputs);
+            self.is_cached = Some(is_hit && self.is_cached != Some(false));
+            self.metrics.extend(last_values(node, logs));
+        }
+    }
+
+    fn duration(&self) -> Option<Span> {
+        let (start, end) = (self.times.start()?, self.times.end()?);
+        let micros = u64::try_from(end.0.saturating_sub(start.0)).unwrap_or(0);
+        self.frame.status.has_ended().then_some(Span(micros))
+    }
+
+    fn into_message(self, arguments: &[String], metrics: &[String]) -> v1::Item {
+        let duration = self.duration().map(duration);
+        let only_step = self.steps.filter(|(_, count)| *count == 1);
+        let only_step = only_step.map(|(path, _)| (path, String::new()));
+        let (step, error) = self.failure.or(only_step).unwrap_or_default();
+        v1::Item {
+            path: format_step_path(&self.frame.path),
+            label: self.frame.label.to_string(),
+            status: node_status_to_wire(self.frame.status),
+            duration,
+            arguments_json: self
+                .arguments
+                .into_iter()
+                .filter(|it| arguments.contains(&it.0))
+                .collect(),
+            metrics_json: self.metrics.into_iter().filter(|it| metrics.contains(&it.0)).collect(),
+            step: format_step_path(&step),
+            error,
+            is_cached: self.is_cached == Some(true),
+        }
+    }
+}
+
+/// The column by which items are sorted.
+#[derive(Clone, Copy)]
+enum Column<'a> {
+    Status,
+    Index,
+    Duration,
+    Argument(&'a str),
+    Metric(&'a str),
+}
+
+impl<'a> Column<'a> {
+    fn parse(order_by: &'a str) -> Result<Self, Error> {
+        match (order_by, order_by.split_once('.')) {
+            ("", _) => Ok(Column::Status),
+            ("index", _) => Ok(Column::Index),
+            ("duration", _) => Ok(Column::Duration),
+            (_, Some(("argument", name))) => Ok(Column::Argument(name)),
+            (_, Some(("metric", name))) => Ok(Column::Metric(name)),
+            _ => Err(Error::new(Code::Usage, format!("cannot sort by `{}`", sanitize(order_by)))
+                .with_help("use `index`, `duration`, `argument.NAME` or `metric.NAME`")),
+        }
+    }
+
+    fn key(self, item: &Item, index: u64) -> SortKey {
+        match self {
+            Column::Status => SortKey::Number(match item.frame.status {
+                NodeStatus::Failed => 0.0,
+                NodeStatus::Ready | NodeStatus::Leased => 1.0,
+                _ => 2.0,
+            }),
+            Column::Index => SortKey::Number(index as f64),
+            Column::Duration => {
+                item.duration().map_or(SortKey::Missing, |span| SortKey::Number(span.0 as f64))
+            }
+            Column::Argument(name) => SortKey::of(item.arguments.get(name)),
+            Column::Metric(name) => SortKey::of(item.metrics.get(name)),
+        }
+    }
+}
+
+/// The variants keep their order in both directions.
+#[derive(Debug, PartialEq, PartialOrd)]
+enum SortKey {
+    /// Never NaN.
+    Number(f64),
+    Text(String),
+    NotANumber,
+    Missing,
+}
+
+impl SortKey {
+    fn of(json: Option<&String>) -> SortKey {
+        let Some(json) = json.filter(|json| *json != "null") else { return SortKey::Missing };
+        match step_metrics::number(json) {
+            Some(number) if number.is_nan() => SortKey::NotANumber,
+            Some(number) => SortKey::Number(number),
+            None => SortKey::Text(json.clone()),
+        }
+    }
+
+    fn compare(&self, other: &SortKey, descending: bool) -> Ordering {
+        let order = self.partial_cmp(other).unwrap_or(Ordering::Equal);
+        let is_same_kind = std::mem::discriminant(self) == std::mem::discriminant(other);
+        if descending && is_same_kind { order.reverse() } else { order }
+    }
+}
+
+/// The columns of all items, and the items that may be on the requested page or before it.
+struct Table<'a> {
+    request: &'a v1::ListItemsRequest,
+    column: Column<'a>,
+    offset: usize,
+    /// The position after the last item of the page.
+    end: usize,
+    rows: Vec<(SortKey, Item)>,
+    item_count: u64,
+    matching_count: u64,
+    /// The value of each argument; None once it has differed between items.
+    arguments: BTreeMap<String, Option<String>>,
+    metrics: BTreeSet<String>,
+}
+
+impl<'a> Table<'a> {
+    fn new(request: &'a v1::ListItemsRequest) -> Result<Self, Error> {
+        let limit = match request.page_size as usize {
+            0 => PAGE_SIZE_DEFAULT,
+            size => size.min(PAGE_SIZE_MAX),
+        };
+        let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
+        Ok(Table {
+            request,
+            column: Column::parse(&request.order_by)?,
+            offset,
+            end: offset.saturating_add(limit),
+            rows: Vec::new(),
+            item_count: 0,
+            matching_count: 0,
+            arguments: BTreeMap::new(),
+            metrics: BTreeSet::new(),
+        })
+    }
+
+    fn extend(&mut self, item: Option<Item>) {
+        let Some(item) = item else { return };
+        for (name, json) in &item.arguments {
+            match self.arguments.get_mut(name) {
+                Some(common) => drop(common.take_if(|common| *common != *json)),
+                None => drop(self.arguments.insert(name.clone(), Some(json.clone()))),
+            }
+        }
+        for name in item.metrics.keys() {
+            if !self.metrics.contains(name) {
+                self.metrics.insert(name.clone());
+            }
+            if self.metrics.len() > METRIC_NAMES_MAX {
+                self.metrics.pop_last();
+            }
+        }
+        self.item_count += 1;
+        let statuses = &self.request.statuses;
+        if statuses.is_empty() || statuses.contains(&node_status_to_wire(item.frame.status)) {
+            self.matching_count += 1;
+            self.rows.push((self.column.key(&item, self.item_count), item));
+            if self.rows.len() / 2 >= self.end {
+                self.sort_and_truncate();
+            }
+        }
+    }
+
+    /// The sort is stable, so equal items stay in the order of their indices.
+    fn sort_and_truncate(&mut self) {
+        let descending = self.request.descending;
+        self.rows.sort_by(|(a, _), (b, _)| a.compare(b, descending));
+        self.rows.truncate(self.end);
+    }
+
+    fn finish(mut self) -> v1::ListItemsResponse {
+        self.sort_and_truncate();
+        let is_single = self.item_count == 1;
+        let varying =
+            self.arguments.into_iter().filter(|(_, common)| is_single || common.is_none());
+        let argument_names: Vec<_> =
+            varying.map(|(name, _)| name).take(ARGUMENT_NAMES_MAX).collect();
+        let metric_names = Vec::from_iter(self.metrics);
+        let page = self.rows.into_iter().skip(self.offset);
+        v1::ListItemsResponse {
+            items: page
+                .map(|(_, item)| item.into_message(&argument_names, &metric_names))
+                .collect(),
+            total_size: self.matching_count,
+            counts: None,
+            argument_names,
+            metric_names,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_sort_by_value_and_nan_comes_last_in_both_directions() {
+        let sorted = |descending| {
+            let mut values = ["null", "10", "\"NaN\"", "\"a\"", "9", "\"-Infinity\"", "1e-3"];
+            let key = |json: &str| SortKey::of(Some(&json.to_owned()));
+            values.sort_by(|a, b| key(a).compare(&key(b), descending));
+            values.join(" ")
+        };
+        assert_eq!(sorted(false), r#""-Infinity" 1e-3 9 10 "a" "NaN" null"#);
+        assert_eq!(sorted(true), r#"10 9 1e-3 "-Infinity" "a" "NaN" null"#);
+    }
+}

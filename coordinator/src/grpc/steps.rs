@@ -1,0 +1,26 @@
+//! `dagmar.v1.StepService`: details of the steps of runs.
+
+use dagmar_proto::v1;
+use dagmar_proto::v1::step_service_server::StepService;
+use tonic::{Request, Response, Status};
+
+use super::runs::RunGrpc;
+
+#[tonic::async_trait]
+impl StepService for RunGrpc {
+    async fn list_failures(
+        &self,
+        request: Request<v1::ListFailuresRequest>,
+    ) -> Result<Response<v1::ListFailuresResponse>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |runs| runs.failures(&request)).await.map(Response::new)
+    }
+
+    async fn list_items(
+        &self,
+        request: Request<v1::ListItemsRequest>,
+    ) -> Result<Response<v1::ListItemsResponse>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |runs| runs.items(&request)).await.map(Response::new)
+    }
+}
