@@ -38,6 +38,8 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.DiagramService/GetTimeline", Roles(VIEWERS)),
     ("/dagmar.v1.DiagramService/GetDiagram", Roles(VIEWERS)),
     ("/dagmar.v1.StepService/GetStep", Roles(VIEWERS)),
+    ("/dagmar.v1.StepService/ListFailures", Roles(VIEWERS)),
+    ("/dagmar.v1.StepService/ListItems", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/WatchRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ReadLogs", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/CancelRun", Roles(SUBMITTERS)),

@@ -15,4 +15,20 @@ impl StepService for RunGrpc {
         let request = request.into_inner();
         self.analyze(move |runs| runs.step(request)).await
     }
+
+    async fn list_failures(
+        &self,
+        request: Request<v1::ListFailuresRequest>,
+    ) -> Result<Response<v1::ListFailuresResponse>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |runs| runs.failures(&request)).await.map(Response::new)
+    }
+
+    async fn list_items(
+        &self,
+        request: Request<v1::ListItemsRequest>,
+    ) -> Result<Response<v1::ListItemsResponse>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |runs| runs.items(&request)).await.map(Response::new)
+    }
 }

@@ -86,6 +86,8 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.RunService/SubmitRun              ..soa..
 /dagmar.v1.RunService/WatchRun               .vsoa..
 /dagmar.v1.StepService/GetStep               .vsoa..
+/dagmar.v1.StepService/ListFailures          .vsoa..
+/dagmar.v1.StepService/ListItems             .vsoa..
 /dagmar.v1.WebService/CreateArtifactUrl      .vsoa..
 /dagmar.v1.WebService/GetSession             .vsoa..
 /dagmar.v1.WorkerAdminService/DrainWorker    ...oa..
