@@ -69,6 +69,12 @@ pub fn file_request(path: &str) -> OutputValue {
     OutputValue { key, value: Value::from_raw_json("null"), source: OutputSource::File }
 }
 
+/// The [path](Artifact::path) of the artifact in an output; None for other kinds of outputs.
+pub(crate) fn path_in_key(key: &str) -> Option<&str> {
+    let name = OutputKind::File.name_in(key)?;
+    Some(name.split_once(TREE_SEPARATOR).map_or(name, |(base, _)| base))
+}
+
 /// True for a pattern without wildcards.
 pub fn is_literal(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)

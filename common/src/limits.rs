@@ -100,6 +100,9 @@ pub const TREE_PATH_BYTES_MAX: usize = 4_095;
 pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
+
+/// The most entries in the `show` of an approval, and the most files that it shows.
+pub const SHOWN_FILES_MAX: usize = 20;
 /// The text that the templates of one step may produce, and the largest value that they may use.
 pub const SUBSTITUTED_BYTES_MAX: usize = 96 << 10;
 

@@ -285,9 +285,16 @@ impl Scope {
     /// Returns the artifacts of earlier steps in order of precedence: where several contain a path,
     /// the last one counts.
     pub fn artifacts(&self) -> Vec<Artifact> {
+        self.artifacts_where(&|_| true)
+    }
+
+    /// Like [`Self::artifacts`], but decodes only those whose [path](Artifact::path) is wanted.
+    pub fn artifacts_where(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Artifact> {
         let mut all = BTreeMap::new();
         self.for_each_ranked(&mut |name, rank, value| {
-            if let Some(artifact) = Artifact::from_output(name, value) {
+            if artifact::path_in_key(name).is_some_and(is_wanted)
+                && let Some(artifact) = Artifact::from_output(name, value)
+            {
                 all.insert(name.clone(), ((rank, artifact::position(value)), artifact));
             }
         });

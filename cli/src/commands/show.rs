@@ -103,6 +103,19 @@ fn step_environment(
     Ok(HostEnvironment::from_json(&run_log["environments"][HostEnvironment::run_log_key(blob)]))
 }
 
+fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
+    let mut lines = Vec::new();
+    for explanation in session.service.explain(&target.run, target.path.as_deref())? {
+        let files = render::catalog::shown_files(&target.run, &explanation);
+        if !files.is_empty() {
+            let step = escaped(&format_step_path(&explanation.path));
+            lines.extend([String::new(), format!("files to review for {step}")]);
+            lines.extend(files.iter().map(|line| format!("  {}", escaped(line))));
+        }
+    }
+    Ok(lines)
+}
+
 fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let (run, screen) = (&target.run, &session.out);
     let run_log = session.service.run_log(run)?;
@@ -157,6 +170,9 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     lines.extend(steps.lines(index.as_ref(), screen));
     lines.extend(attempts);
+    if matches!(state, RunState::AwaitingApproval | RunState::Paused) {
+        lines.extend(files_to_review(session, target)?);
+    }
     if let Some(blob) = environment_blob
         && let Some(found) = step_environment(session, target, blob)?
     {

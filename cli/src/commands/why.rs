@@ -3,17 +3,19 @@
 use std::io::Write;
 
 use clap::Args;
+use dagmar_api::explanations::describe_shown_file;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::record::json::StepIndex;
-use dagmar_common::record::{NodeStatus, RunState};
+use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunState};
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::steps::find_step;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::render::catalog::{artifact_json, shown_files};
 use crate::render::text::{escaped, step_name};
 use crate::session::{RunTarget, Session, print_json, print_lines, stdout};
 
@@ -46,7 +48,12 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
             let (path, message) = (format_step_path(&reason.path), &reason.message);
-            serde_json::json!({ "path": path, "sentence": message, "details": reason.details })
+            let mut json =
+                serde_json::json!({ "path": path, "sentence": message, "details": reason.details });
+            if let Some(prompt) = &reason.approval {
+                json["approval"] = prompt_json(prompt);
+            }
+            json
         });
         let json = serde_json::json!({
             "run_id": target.run.as_str(),
@@ -61,7 +68,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
                 path => format!("{}/{}", target.run, step_name(path)),
             };
             writeln!(out, "{subject}  {}", escaped(&reason.message))?;
-            for detail in &reason.details {
+            for detail in reason.details.iter().chain(&shown_files(&target.run, reason)) {
                 writeln!(out, "  {}", escaped(detail))?;
             }
         }
@@ -71,6 +78,16 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+fn prompt_json(prompt: &ApprovalPrompt) -> serde_json::Value {
+    let artifacts = prompt.files.iter().map(|file| artifact_json(&describe_shown_file(file)));
+    serde_json::json!({
+        "message": prompt.message,
+        "artifacts": artifacts.collect::<Vec<_>>(),
+        "missing": prompt.missing,
+        "truncated": prompt.is_truncated,
+    })
 }
 
 fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) -> CommandResult {

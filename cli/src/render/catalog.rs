@@ -2,11 +2,31 @@
 
 use dagmar_api::artifacts::path_from_wire;
 use dagmar_common::data::display_path;
+use dagmar_common::error::shell_quote;
+use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_bytes;
+use dagmar_common::record::watch::Explanation;
+use dagmar_common::step_path::format_step_reference;
 use dagmar_proto::v1::{self, ArtifactKind};
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;
+
+/// For a step that waits for approval: the command that downloads each file to review, and what is
+/// not shown. The lines are not escaped.
+pub fn shown_files(run: &RunId, explanation: &Explanation) -> Vec<String> {
+    let Some(prompt) = &explanation.approval else { return Vec::new() };
+    let step = format_step_reference(run, &explanation.path);
+    let commands = prompt.files.iter().map(|file| {
+        let path = display_path(&file.path);
+        // The name must not look like an option.
+        let path = if path.starts_with('-') { format!("./{path}") } else { path };
+        format!("dagmar catalog get {} {}", shell_quote(&step), shell_quote(&path))
+    });
+    let missing = prompt.missing.iter().map(|entry| format!("no artifact matches `{entry}`"));
+    let truncated = prompt.is_truncated.then(|| "`show` may match more files".to_owned());
+    commands.chain(missing).chain(truncated).collect()
+}
 
 pub fn header(with_hashes: bool) -> String {
     columns("SIZE", if with_hashes { "SHA-256" } else { "FILES" }, "PATH", with_hashes)

@@ -61,7 +61,7 @@ pub fn describe_layer(layer: &Layer) -> v1::Artifact {
     }
 }
 
-fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact {
+pub(crate) fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact {
     let mut artifact = v1::Artifact {
         sha256: content.hash.to_string(),
         size: content.size,
@@ -100,7 +100,7 @@ pub fn to_entry(artifact: &v1::Artifact) -> Result<Entry, Error> {
     Ok(Entry { path: path_from_wire(&artifact.path, &artifact.raw_path).into(), kind })
 }
 
-fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> {
+pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> {
     let digest = |text: &str| {
         let malformed = || Error::new(Code::Damaged, format!("{} has no hash", artifact.path));
         Digest::from_hex(text).ok_or_else(malformed)

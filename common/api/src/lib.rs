@@ -4,6 +4,7 @@
 //! the operations, and `dagmar_client::Client` forwards them over gRPC.
 
 pub mod artifacts;
+pub mod explanations;
 mod local_worker;
 mod metrics;
 mod notices;

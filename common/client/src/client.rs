@@ -660,7 +660,7 @@ impl RunAccess for Client {
         let path = format_step_path(path.unwrap_or_default());
         let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
         let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
-        Ok(response.explanations.into_iter().map(Into::into).collect())
+        response.explanations.into_iter().map(dagmar_api::explanations::from_wire).collect()
     }
 }
 

@@ -7,8 +7,9 @@ use prost::Message;
 use super::codec::{DecodeError, argument_from_wire, argument_to_wire, malformed, wire};
 use super::invariants::verify_arguments;
 use super::{Graph, StepArgument, is_pipeline_name};
+use crate::artifact::PathPattern;
 use crate::error::sanitize;
-use crate::limits::CONDITION_BYTES_MAX;
+use crate::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
 use crate::template::Template;
 use crate::time::{Span, WallTime};
 
@@ -18,6 +19,8 @@ pub enum Wait {
     /// A user's decision. The message is a [`Template`], and may be empty.
     Approval {
         message: String,
+        /// [`Template`]s of the patterns of the artifacts that the user should look at.
+        show: Vec<String>,
         timeout: Option<Span>,
     },
     Duration(Span),
@@ -58,10 +61,10 @@ impl Wait {
         matches!(self, Wait::Approval { .. })
     }
 
-    /// The keys of the step other than `with`, as a pipeline file has them.
+    /// The keys of the step other than `with` and `show`, as a pipeline file has them.
     pub fn keys(&self) -> Vec<(&'static str, String)> {
         match self {
-            Wait::Approval { message, timeout } => {
+            Wait::Approval { message, timeout, .. } => {
                 let timeout = timeout.map(|timeout| ("timeout", timeout.to_exact_text()));
                 std::iter::once(("message", message.clone())).chain(timeout).collect()
             }
@@ -79,6 +82,14 @@ impl Wait {
         }
     }
 
+    /// The entries of `show`.
+    pub fn show(&self) -> &[String] {
+        match self {
+            Wait::Approval { show, .. } => show,
+            _ => &[],
+        }
+    }
+
     /// The text with placeholders, after its key.
     pub fn template(&self) -> Option<(&'static str, Template<'_>)> {
         match self {
@@ -90,7 +101,9 @@ impl Wait {
 
     /// All names that the step takes from its scope.
     pub fn referenced_names(&self) -> impl Iterator<Item = &str> {
-        let placeholders = self.template().into_iter().flat_map(|(_, text)| text.placeholders());
+        let text = self.template().map(|(_, text)| text);
+        let templates = text.into_iter().chain(self.show().iter().map(|entry| Template(entry)));
+        let placeholders = templates.flat_map(Template::placeholders);
         let sources = self.arguments().iter().filter_map(StepArgument::source);
         placeholders.map(|placeholder| placeholder.name()).chain(sources)
     }
@@ -104,6 +117,13 @@ impl Wait {
     pub(super) fn verify(&self) -> Result<(), &'static str> {
         if self.template().is_some_and(|(_, text)| text.0.len() > CONDITION_BYTES_MAX) {
             return Err("the text is too long");
+        }
+        if self.show().len() > SHOWN_FILES_MAX {
+            return Err("`show` has too many entries");
+        }
+        let mut patterns = self.show().iter().map(|entry| Template(entry).filled_with("x"));
+        if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
+            return Err("a pattern in `show` is malformed or not relative");
         }
         match self {
             Wait::Duration(Span(0)) | Wait::Approval { timeout: Some(Span(0)), .. } => {
@@ -119,8 +139,9 @@ impl Wait {
     pub(super) fn to_wire(&self) -> wire::WaitStep {
         use wire::wait_step::Event;
         let event = match self {
-            Wait::Approval { message, timeout } => Event::Approval(wire::ApprovalWait {
+            Wait::Approval { message, show, timeout } => Event::Approval(wire::ApprovalWait {
                 message: message.clone(),
+                show: show.clone(),
                 timeout_micros: timeout.map(|timeout| timeout.0),
             }),
             Wait::Duration(span) => Event::DurationMicros(span.0),
@@ -136,8 +157,8 @@ impl Wait {
     pub(super) fn from_wire(message: wire::WaitStep) -> Result<Wait, DecodeError> {
         use wire::wait_step::Event;
         Ok(match message.event.ok_or_else(|| malformed("a step waits for an unknown event"))? {
-            Event::Approval(wire::ApprovalWait { message, timeout_micros }) => {
-                Wait::Approval { message, timeout: timeout_micros.map(Span) }
+            Event::Approval(wire::ApprovalWait { message, show, timeout_micros }) => {
+                Wait::Approval { message, show, timeout: timeout_micros.map(Span) }
             }
             Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
             Event::Time(time) => Wait::Time(time),
@@ -188,4 +209,30 @@ pub fn decode_waits(graph: &[u8]) -> Result<Vec<Wait>, DecodeError> {
     }
     let message = GraphWaits::decode(graph).map_err(|error| malformed(&error.to_string()))?;
     message.waits.into_iter().map(Wait::from_wire).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn approval(show: &[&str]) -> Wait {
+        let show = show.iter().map(|entry| (*entry).to_owned()).collect();
+        Wait::Approval { message: "ok?".to_owned(), show, timeout: None }
+    }
+
+    #[test]
+    fn show_is_encoded_only_if_it_has_entries() {
+        assert_eq!(approval(&[]).to_wire().encode_to_vec(), b"\x0a\x05\x0a\x03ok?");
+        let wait = approval(&["out/${city}.png"]);
+        assert_eq!(Wait::from_wire(wait.to_wire()).ok(), Some(wait));
+    }
+
+    #[test]
+    fn show_is_verified() {
+        assert_eq!(approval(&["out/${city}/*.png"; SHOWN_FILES_MAX]).verify(), Ok(()));
+        assert!(approval(&["a"; SHOWN_FILES_MAX + 1]).verify().is_err());
+        for entry in ["", "/etc/passwd", "a/../../b", "[a"] {
+            assert!(approval(&[entry]).verify().is_err(), "{entry}");
+        }
+    }
 }

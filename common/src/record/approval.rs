@@ -1,10 +1,52 @@
-//! The decision of a user on an approval step.
+//! What an approval step asks, and the decision of a user.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use bincode::{Decode, Encode};
 
+use crate::data::FileContent;
+use crate::scope::Scope;
 use crate::time::WallTime;
+
+/// What an approver is asked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ApprovalPrompt {
+    pub message: String,
+    /// The state machine cannot read directories, so it returns this, and the service replaces it
+    /// with the fields below.
+    pub request: Option<ShowRequest>,
+    pub files: Vec<ShownFile>,
+    /// The entries of `show` that match no file.
+    pub missing: Vec<String>,
+    /// `show` may match more files.
+    pub is_truncated: bool,
+}
+
+/// The entries of `show` with their placeholders replaced, and all that the step sees.
+#[derive(Clone, Debug)]
+pub struct ShowRequest {
+    pub patterns: Vec<String>,
+    pub scope: Scope,
+}
+
+impl PartialEq for ShowRequest {
+    fn eq(&self, other: &Self) -> bool {
+        let contents = |scope: &Scope| (scope.flatten(), scope.artifacts());
+        self.patterns == other.patterns && contents(&self.scope) == contents(&other.scope)
+    }
+}
+
+impl Eq for ShowRequest {}
+
+/// A file that an approver should look at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShownFile {
+    pub path: PathBuf,
+    pub content: FileContent,
+    /// The file holds a serialized Python object.
+    pub is_object: bool,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ApprovalDecision {

@@ -21,7 +21,7 @@ pub mod watch;
 
 use std::sync::Arc;
 
-pub use approval::ApprovalDecision;
+pub use approval::{ApprovalDecision, ApprovalPrompt, ShowRequest, ShownFile};
 use bincode::{Decode, Encode};
 pub use run_log::{FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold};
 pub use state::{RunHold, RunState};

@@ -68,6 +68,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                     let wait = graph.wait(index);
                     add(KIND_KEY, wait.type_name().to_owned());
                     wait.keys().into_iter().for_each(|(key, text)| add(key, text));
+                    add("show", wait.show().join(", "));
                     add("with", describe_arguments(wait.arguments()));
                 }
                 _ => add(KIND_KEY, "stub".to_owned()),

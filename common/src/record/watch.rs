@@ -107,13 +107,15 @@ pub struct Explanation {
     pub details: Vec<String>,
     /// The step waits for the approval of a user.
     pub awaiting_approval: bool,
+    /// Present with `awaiting_approval`.
+    pub approval: Option<Box<super::ApprovalPrompt>>,
 }
 
 impl Explanation {
     /// An explanation without details.
     pub fn new(path: impl Into<Arc<str>>, message: impl Into<String>) -> Self {
         let (path, message) = (path.into(), message.into());
-        Explanation { path, message, details: Vec::new(), awaiting_approval: false }
+        Explanation { path, message, details: Vec::new(), awaiting_approval: false, approval: None }
     }
 }
 

@@ -169,7 +169,9 @@ impl<B: RunBackend> RunAccess for Runs<B> {
     }
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
-        self.0.with_run(run, |access| access.explain(run, path))
+        let mut explanations = self.0.with_run(run, |access| access.explain(run, path))?;
+        explanations.iter_mut().for_each(|it| catalog::shown_files::resolve(&self.0, it));
+        Ok(explanations)
     }
 
     fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {

@@ -485,9 +485,11 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let run = parse_run_id(&request.run_id)?;
         let path = parse_optional_path(&request.path)?;
-        let reasons = self.blocking(move |runs| runs.explain(&run, path.as_deref())).await?;
+        let explained = run.clone();
+        let reasons = self.blocking(move |runs| runs.explain(&explained, path.as_deref())).await?;
+        let to_wire = |reason| dagmar_api::explanations::to_wire(&run, reason);
         Ok(Response::new(v1::ExplainRunResponse {
-            explanations: reasons.into_iter().map(Into::into).collect(),
+            explanations: reasons.into_iter().map(to_wire).collect(),
         }))
     }
 

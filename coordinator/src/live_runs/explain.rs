@@ -126,7 +126,7 @@ fn render_reason(
     {
         let message = format!("attempt {attempt} is waiting for files in use by another run");
         let details = vec![format!("{holder} holds `{pattern}`")];
-        return Explanation { path, message, details, awaiting_approval: false };
+        return Explanation { details, ..Explanation::new(path, message) };
     }
     let details = match &reason {
         WaitReason::Unschedulable { workers, .. } => {
@@ -181,7 +181,10 @@ fn render_reason(
         }
         _ => Vec::new(),
     };
-    let awaiting_approval = matches!(reason, WaitReason::Approval { .. });
+    let approval = match &reason {
+        WaitReason::Approval { prompt, .. } => Some(prompt.clone()),
+        _ => None,
+    };
     let message = match reason {
         WaitReason::Running { attempt, has_started: true, is_non_idempotent: true, .. }
             if liveness == Liveness::Interrupted =>
@@ -209,7 +212,7 @@ fn render_reason(
         }
         reason => reason_message(reason, now),
     };
-    Explanation { path, message, details, awaiting_approval }
+    Explanation { path, message, details, awaiting_approval: approval.is_some(), approval }
 }
 
 fn reason_message(reason: WaitReason, now: LogTime) -> String {
@@ -255,8 +258,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Running { worker, attempt, .. } => {
             format!("attempt {attempt} is running on worker {worker}")
         }
-        WaitReason::Approval { prompt } => prompt.to_string(),
-        WaitReason::Waiting { description } => description.to_string(),
+        WaitReason::Approval { description, .. } | WaitReason::Waiting { description } => {
+            description.to_string()
+        }
         WaitReason::Pool { pool, attempt, .. } => {
             format!("attempt {attempt} is waiting for the {pool}")
         }

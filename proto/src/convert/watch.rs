@@ -2,8 +2,7 @@
 
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::watch::{
-    AttemptEnd, Explanation, LogEnd, LogFragment, LogStream, RunChange, RunProgress, StepChange,
-    StepProgress,
+    AttemptEnd, LogEnd, LogFragment, LogStream, RunChange, RunProgress, StepChange, StepProgress,
 };
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 
@@ -194,19 +193,5 @@ impl From<v1::ReadLogsResponse> for LogFragment {
                 is_truncated,
             }),
         }
-    }
-}
-
-impl From<Explanation> for v1::Explanation {
-    fn from(explanation: Explanation) -> Self {
-        let Explanation { path, message, details, awaiting_approval } = explanation;
-        v1::Explanation { path: format_step_path(&path), message, details, awaiting_approval }
-    }
-}
-
-impl From<v1::Explanation> for Explanation {
-    fn from(explanation: v1::Explanation) -> Self {
-        let v1::Explanation { path, message, details, awaiting_approval } = explanation;
-        Explanation { path: to_dot_path(&path).into(), message, details, awaiting_approval }
     }
 }

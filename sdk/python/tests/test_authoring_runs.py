@@ -298,6 +298,17 @@ def test_an_approval_holds_back_steps(lib: Any, project: Project) -> None:
     assert project.read("notes") == "deployed\n"
 
 
+def test_an_approval_shows_results_and_paths(lib: Any) -> None:
+    @dg.pipeline
+    def flow(city: str, data: dg.Dir) -> None:
+        result = lib.same(data)
+        dg.approval(show=[result, result[0], data, "out/${a}/*.png", city])
+
+    step = flow.define({"city": "Oslo", "data": dg.Dir(".")}).document["steps"]["approval"]
+    assert step["show"] == ["same", "approval_show", "data", "out/$${a}/*.png", "${city}"]
+    assert step["needs"] == ["same", "approval_show"]
+
+
 def test_a_shell_step_takes_and_returns_values_and_files(lib: Any) -> None:
     @dg.pipeline(warm=False)
     def flow(size: int) -> Any:

@@ -122,6 +122,17 @@ impl Step {
         Step(Keys::default()).with("type", "wait").with("until", script).with("every", every)
     }
 
+    /// Waits until a person approves or rejects the step. `${name}` in `message` is replaced.
+    pub fn approval(message: &str) -> Self {
+        Step(Keys::default()).with("type", "approval").with("message", message)
+    }
+
+    /// Shows artifacts to the approver: paths, glob patterns, or parameters that hold files.
+    #[must_use]
+    pub fn show<'a>(self, patterns: impl IntoIterator<Item = &'a str>) -> Self {
+        self.with("show", patterns.into_iter().collect::<Vec<_>>())
+    }
+
     /// Starts a deployed pipeline as a child run with [`Step::parameters`], and waits for it.
     pub fn run_pipeline(name: &str) -> Self {
         Step(Keys::default()).with("type", "run").with("pipeline", name)

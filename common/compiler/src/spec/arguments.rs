@@ -14,7 +14,7 @@ use crate::source::{SourceSpan, Spanned};
 use crate::yaml::{View, Yaml, to_value};
 
 /// The keys that can refer to parameters.
-const REFERRING_KEYS: [&str; 5] = ["with", "catalog", "env", "message", "at"];
+const REFERRING_KEYS: [&str; 6] = ["with", "catalog", "env", "message", "show", "at"];
 /// How far below such a key a reference can be: `catalog: {put: [NAME]}`.
 const REFERENCE_DEPTH_MAX: u32 = 2;
 

@@ -53,25 +53,29 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
         return Vec::new();
     }
     let Some(list) = field.list(report) else { return Vec::new() };
-    let mut patterns = Vec::new();
-    for item in list.iter() {
-        let Some(text) = (Field { key: field.key, value: item }).text(report) else { continue };
-        let pattern = match base_dir {
-            // An absolute path would replace the directory, so it is validated unchanged.
-            Some(base_dir) if !text.value.starts_with('/') => {
-                format!("{}/{}", base_dir.trim_end_matches('/'), text.value)
-            }
-            _ => text.value.to_owned(),
-        };
-        match PathPattern::validate(&Template(&pattern).filled_with("x")) {
-            Ok(()) => patterns.push(pattern),
-            Err(reason) => {
-                let message = format!("invalid path pattern `{}`: {reason}", sanitize(&pattern));
-                let help = "use paths relative to the step's working directory, such as \
-                            `data/*.csv`, `models` or `**/*.json`";
-                report.error(DiagnosticCode::CatalogPath, text.span, message).help(help);
-            }
+    let items = list.iter().map(|value| Field { key: field.key, value });
+    items.filter_map(|item| read_pattern(item, base_dir, report)).collect()
+}
+
+pub(super) fn read_pattern(
+    field: Field<'_>,
+    base_dir: Option<&str>,
+    report: &mut Report<'_>,
+) -> Option<String> {
+    let text = field.text(report)?;
+    let pattern = match base_dir {
+        // An absolute path would replace the directory, so it is validated unchanged.
+        Some(base_dir) if !text.value.starts_with('/') => {
+            format!("{}/{}", base_dir.trim_end_matches('/'), text.value)
         }
-    }
-    patterns
+        _ => text.value.to_owned(),
+    };
+    let Err(reason) = PathPattern::validate(&Template(&pattern).filled_with("x")) else {
+        return Some(pattern);
+    };
+    let message = format!("invalid path pattern `{}`: {reason}", sanitize(&pattern));
+    let help = "use paths relative to the step's working directory, such as `data/*.csv`, \
+                `models` or `**/*.json`";
+    report.error(DiagnosticCode::CatalogPath, text.span, message).help(help);
+    None
 }

@@ -1,14 +1,15 @@
 //! Steps that wait: `type: approval`, `type: wait` and `type: run`.
 
 use dagmar_common::graph::{PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name};
-use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_common::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
 use dagmar_common::template::Template;
 
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};
-use super::{StepKind, arguments, key_tables, step};
+use super::{StepKind, arguments, catalog, key_tables, step};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
+use crate::yaml::View;
 
 /// The keys that say what a step of `type: wait` waits for.
 const EVENT_KEYS: [&str; 3] = ["for", "at", "until"];
@@ -17,8 +18,23 @@ pub(super) fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) ->
     let message = fields.get("message").and_then(|field| read_template(field, report));
     StepKind::Wait(Box::new(Wait::Approval {
         message: message.unwrap_or_default().to_owned(),
+        show: fields.get("show").map_or_else(Vec::new, |field| read_show(field, report)),
         timeout: fields.get("timeout").and_then(|field| field.duration(report)),
     }))
+}
+
+fn read_show(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
+    if let View::Scalar(_) = field.value.view() {
+        return catalog::read_pattern(field, None, report).into_iter().collect();
+    }
+    let patterns = catalog::patterns(field, report);
+    if patterns.len() > SHOWN_FILES_MAX {
+        let count = patterns.len();
+        let message = format!("`show` has {count} entries, but the limit is {SHOWN_FILES_MAX}");
+        let help = "show the files that matter most, or one report that contains the others";
+        report.error(DiagnosticCode::TooLarge, field.span(), message).help(help);
+    }
+    patterns
 }
 
 pub(super) fn read_wait<'t>(

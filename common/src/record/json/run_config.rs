@@ -246,6 +246,9 @@ fn write_step<W: Write>(
         NodeKind::Wait(number) => {
             let wait = graph.wait(number);
             wait.keys().iter().try_for_each(|(key, text)| json.text_field(key, text))?;
+            if !wait.show().is_empty() {
+                write_strings(json, "show", wait.show())?;
+            }
             if !wait.arguments().is_empty() {
                 write_with(json, wait.arguments())?;
             }

@@ -65,8 +65,11 @@ fn rows_with(
         ends_section,
     }];
     if let Some(message) = approval {
-        graph.waits =
-            vec![crate::graph::Wait::Approval { message: message.to_owned(), timeout: None }];
+        graph.waits = vec![crate::graph::Wait::Approval {
+            message: message.to_owned(),
+            show: Vec::new(),
+            timeout: None,
+        }];
         let old_kind = graph.root().kind(node);
         let approval = NodeKind::Wait(crate::ids::WaitNo(0));
         graph.sections[0].map_kinds(|kind| if kind == old_kind { approval } else { kind });

@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{sanitize, shell_quote};
+use dagmar_common::graph::{BindError, Wait};
 use dagmar_common::ids::RunNo;
-use dagmar_common::record::{ApprovalDecision, display};
+use dagmar_common::record::{ApprovalDecision, ApprovalPrompt, ShowRequest, display};
 use dagmar_common::step_path::format_step_reference;
+use dagmar_common::template::Template;
 
+use super::scope;
 use crate::command::{Command, NodeDecision};
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -54,15 +57,38 @@ impl RunRow {
         Some(display::awaiting_approval(&self.path(*first), self.awaiting_approval.len()))
     }
 
-    /// The approval prompt and the command that answers it; empty for other nodes.
-    pub(super) fn approval_prompt(&self, row: u32) -> String {
+    /// The question and the command that answers it; empty for other nodes.
+    pub(super) fn describe_approval(&self, row: u32) -> String {
         let Some(message) = self.approval_message(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(&message)) };
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
-        format!("waiting for `dagmar approve {step}`{message}")
+        let description = format!("waiting for `dagmar approve {step}`{message}");
+        if self.wait_at(row).is_none_or(|wait| wait.show().is_empty()) {
+            return description;
+        }
+        format!("{description} (files to review: `dagmar catalog get {step}`)")
     }
 
-    /// The prompt of the approval for which the node at `row` waits.
+    /// None unless the node at `row` waits for an approval. The cost does not depend on the size
+    /// of its scope.
+    pub(super) fn approval_prompt(&self, row: u32) -> Option<ApprovalPrompt> {
+        let message = self.approval_message(row)?;
+        let patterns = self.bind_show(row, self.wait_at(row)?).ok()?;
+        let request = (!patterns.is_empty())
+            .then(|| ShowRequest { patterns, scope: scope::of_node(self, row) });
+        Some(ApprovalPrompt { message, request, ..ApprovalPrompt::default() })
+    }
+
+    /// The entries of `show` with the values of the node's scope.
+    pub(super) fn bind_show(&self, row: u32, wait: &Wait) -> Result<Vec<String>, BindError> {
+        let bind = |entry: &String| {
+            let pattern = Template(entry).to_pattern(&|name| scope::find(self, row, name));
+            pattern.map_err(|error| BindError::in_template("show", entry, error))
+        };
+        wait.show().iter().map(bind).collect()
+    }
+
+    /// The question of the approval for which the node at `row` waits.
     pub(crate) fn approval_message(&self, row: u32) -> Option<String> {
         if !self.awaiting_approval.contains(&row) {
             return None;

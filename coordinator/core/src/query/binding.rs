@@ -26,6 +26,7 @@ impl RunRow {
             NodeKind::Wait(wait) => {
                 let wait = self.graph.graph.wait(wait);
                 self.bind_text(row, wait)?;
+                self.bind_show(row, wait)?;
                 self.bind_arguments(row, wait).map(|_| ())
             }
             _ => Ok(()),

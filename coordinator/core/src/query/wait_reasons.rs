@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::pool::{PoolId, PoolOccupancy};
-use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
@@ -85,8 +85,9 @@ pub enum WaitReason {
     },
     /// The step waits for an approval.
     Approval {
-        /// The prompt, and the command that answers it.
-        prompt: Arc<str>,
+        /// The question, and the command that answers it.
+        description: Arc<str>,
+        prompt: Box<ApprovalPrompt>,
     },
     /// The step waits for a time, a child run or its next poll.
     Waiting {
@@ -244,7 +245,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
 
 /// Reasons of the steps that wait for something other than another step.
 fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitReason>) {
-    let (mut listed, mut omitted) = (0, 0);
+    let (mut approvals, mut others, mut omitted) = (0, 0, 0);
     for frame in run.frames.iter().filter(|frame| !frame.is_free() && frame.remaining_nodes > 0) {
         let section = run.graph.graph.section(frame.section);
         for no in section.nodes() {
@@ -256,11 +257,14 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             if is_waiting || node.status.has_ended() {
                 continue;
             }
-            if listed == STEPS_LISTED_MAX {
+            // Approvals have a limit of their own, so that busy steps cannot hide them.
+            let listed =
+                if run.awaiting_approval.contains(&row) { &mut approvals } else { &mut others };
+            if *listed == STEPS_LISTED_MAX {
                 omitted += 1;
                 continue;
             }
-            listed += 1;
+            *listed += 1;
             let path: Arc<str> = run.path(row).into();
             let mut step_reasons = Vec::new();
             add_node_reasons(view, run, row, &mut step_reasons);
@@ -292,12 +296,9 @@ fn add_node_reasons(
     let description = run.describe_wait(row).map(Arc::<str>::from);
     match node.status {
         NodeStatus::Waiting if description.is_some() => {
-            reasons.extend(description.map(|description| {
-                if run.awaiting_approval.contains(&row) {
-                    WaitReason::Approval { prompt: description }
-                } else {
-                    WaitReason::Waiting { description }
-                }
+            reasons.extend(description.map(|description| match run.approval_prompt(row) {
+                Some(prompt) => WaitReason::Approval { description, prompt: Box::new(prompt) },
+                None => WaitReason::Waiting { description },
             }));
         }
         NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {

@@ -77,7 +77,7 @@ impl RunRow {
         let end = active.ends_at.map(|time| time.rfc3339_seconds());
         let timeout = end.as_ref().map(|end| format!(" (times out at {end})")).unwrap_or_default();
         Some(match self.wait_at(row) {
-            Some(Wait::Approval { .. }) => self.approval_prompt(row) + &timeout,
+            Some(Wait::Approval { .. }) => self.describe_approval(row) + &timeout,
             Some(Wait::Duration(_) | Wait::Time(_)) => format!("waiting until {}", end?),
             Some(Wait::Run { pipeline, .. }) => match &active.child {
                 Some((_, child)) => format!("waiting for run {child}"),

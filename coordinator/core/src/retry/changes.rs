@@ -369,8 +369,13 @@ impl Comparison<'_> {
 
     fn compare_waits(&self, path: &str, earlier: &Wait, wait: &Wait) -> Vec<PlanReason> {
         let difference = match (earlier, wait) {
-            (Wait::Approval { message: earlier, .. }, Wait::Approval { message, .. }) => {
-                (earlier != message).then_some("approval message")
+            (Wait::Approval { message: asked, .. }, Wait::Approval { message, .. })
+                if asked != message =>
+            {
+                Some("approval message")
+            }
+            (Wait::Approval { .. }, Wait::Approval { .. }) => {
+                (earlier.show() != wait.show()).then_some("`show`")
             }
             _ if earlier.type_name() != wait.type_name() => Some("step type"),
             (_, Wait::Run { .. }) => (earlier != wait).then_some("child run"),

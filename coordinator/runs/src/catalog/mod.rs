@@ -4,6 +4,7 @@ pub mod download;
 pub mod lineage;
 mod listing;
 mod namespace;
+pub(crate) mod shown_files;
 
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -126,6 +127,11 @@ impl Selection {
     }
 
     fn load<B: RunBackend>(&self, runs: &Runs<B>, path: &Path) -> Result<Namespace, Error> {
+        if let Some(step) = &self.step
+            && let Some(files) = shown_files::of_step(runs, &self.run, step)?
+        {
+            return Ok(Namespace::of_shown_files(files));
+        }
         Namespace::load(&runs.0, runs.run_log(&self.run)?, self.step.as_deref(), path)
     }
 

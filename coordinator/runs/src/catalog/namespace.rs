@@ -16,7 +16,8 @@ use dagmar_common::graph::{Graph, NodeKind, is_inside};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::record::{NodeRecord, RunLogEntry, ShownFile};
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Layer, LayerContent};
@@ -99,6 +100,35 @@ impl Namespace {
         namespace.layers.extend(artifacts);
         namespace.remove_repeated_trees();
         Ok(namespace)
+    }
+
+    /// Loads what a step with this scope sees at, above or below any of `paths`.
+    pub fn of_scope(
+        source: &dyn BlobSource,
+        scope: &Scope,
+        paths: &[&Path],
+    ) -> Result<Namespace, Error> {
+        let is_wanted =
+            |place: &Path| paths.iter().any(|it| place.starts_with(it) || it.starts_with(place));
+        let (mut namespace, mut finder) = (Namespace::default(), DataFinder::new(source));
+        for (name, value) in scope.flatten() {
+            let place = directory_name(&name);
+            if is_wanted(&place) && may_hold_data(&name, &value) {
+                finder.visit(place, &value, &mut |place, data| namespace.add(place, &data))?;
+            }
+        }
+        let artifacts = scope.artifacts_where(&|path| is_wanted(Path::new(path)));
+        namespace.layers.extend(artifacts.iter().map(Layer::from));
+        Ok(namespace)
+    }
+
+    pub fn of_shown_files(files: Vec<ShownFile>) -> Namespace {
+        let mut namespace = Namespace::default();
+        for ShownFile { path, content, is_object } in files {
+            namespace.objects.extend(is_object.then_some(content.hash));
+            namespace.layers.push(Layer { path, content: LayerContent::File(content) });
+        }
+        namespace
     }
 
     fn add(&mut self, place: PathBuf, data: &DataRef) {

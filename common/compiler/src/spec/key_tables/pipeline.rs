@@ -733,6 +733,13 @@ pub const APPROVAL: Keys = Keys {
             Text,
             "The question that the approver sees. `${name}` is replaced by that parameter.",
         ),
+        key(
+            "show",
+            Either(&[Text, List(&Text)]),
+            "The artifacts that the approver sees: up to 20 files, directories or glob patterns. \
+             The name of a parameter stands for the files in it. `${name}` is replaced by that \
+             parameter.",
+        ),
         key("timeout", Duration, "The step fails if nobody has decided within this time."),
     ],
     ..Keys::new(

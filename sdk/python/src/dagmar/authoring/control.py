@@ -171,22 +171,47 @@ def _finalizer(name: str, condition: str) -> Iterator[None]:
 def approval(
     message: str = "",
     *,
+    show: object = None,
     name: str = "approval",
     after: object = None,
     timeout: Duration | None = None,
 ) -> bool:
     """Waits for `dagmar approve`. Pass the result to `after` or `dg.when`.
 
+    `show` is what the approver should look at, or a list of such things: a file or directory that
+    a task returns, or the path or glob pattern of an artifact, as a string.
     The step fails if it is rejected, or if nobody has decided after `timeout`.
     """
     builder = required_builder("dg.approval")
     text = None
     if isinstance(cast("object", message), Reference):
         text = builder.evaluate(format("{}", message), f"{name}_message")
+    entries = show if isinstance(show, (list, tuple)) else [] if show is None else [show]
+    shown = [_shown(builder, f"{name}_show", entry) for entry in entries]
     keys = constant_options(merge({"type": "approval"}, {"timeout": timeout}))
     step = builder.add_step(name, keys, after)
     step.keys["message"] = f"${{{step.use(text)}}}" if text else message.replace("${", "$${")
+    if shown:
+        step.keys["show"] = [
+            pattern.format(step.use(variable)) if variable else pattern
+            for pattern, variable in shown
+        ]
     return cast("bool", Reference(Completion([step], True), bool))
+
+
+def _shown(builder: Builder, name: str, value: object) -> tuple[str, Variable | None]:
+    """An entry of `show`, and the variable whose name replaces its `{}`."""
+    if isinstance(value, str):
+        return value.replace("${", "$${"), None
+    node = node_of(value)
+    if isinstance(node, Completion):
+        raise PipelineError(
+            "`show` got a step that returns nothing; return a `dg.File` from it, or pass the path"
+            " of an artifact to `show` and the step to `after`"
+        )
+    variable = node if isinstance(node, Variable) else builder.evaluate(value, name)
+    # The files in a variable are artifacts below its name, whereas a string is a path.
+    return "${{{}}}" if hints.class_of(hint_of(value)) is str else "{}", variable
 
 
 def format(template: str, /, *args: object, **kwargs: object) -> str:

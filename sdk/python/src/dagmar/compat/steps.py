@@ -360,11 +360,14 @@ class Approval(Step):
         name: str,
         message: str = "",
         *,
+        show: str | Sequence[str] = (),
         timeout: Duration | None = None,
         **options: Unpack[StepOptions],
     ) -> None:
         super().__init__(name, **options)
         self.keys = {"message": message, **self.keys}
+        if show:
+            self.keys["show"] = [show] if isinstance(show, str) else list(show)
         if timeout is not None:
             self.keys["timeout"] = timeout
 

@@ -1,0 +1,53 @@
+//! Explanations as the API describes them.
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::watch::Explanation;
+use dagmar_common::record::{ApprovalPrompt, ShownFile};
+use dagmar_common::step_path::{format_step_path, to_dot_path};
+use dagmar_proto::v1::{self, ArtifactKind};
+
+use crate::artifacts;
+
+pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
+    let Explanation { path, message, details, awaiting_approval, approval } = explanation;
+    let shown = |file: &ShownFile| v1::ShownArtifact {
+        selector: Some(artifacts::selector(run, Some(&*path), &file.path)),
+        artifact: Some(describe_shown_file(file)),
+    };
+    let approval = approval.map(|prompt| v1::ApprovalPrompt {
+        artifacts: prompt.files.iter().map(shown).collect(),
+        truncated: prompt.is_truncated,
+        message: prompt.message,
+        missing: prompt.missing,
+    });
+    v1::Explanation { path: format_step_path(&path), message, details, awaiting_approval, approval }
+}
+
+pub fn from_wire(explanation: v1::Explanation) -> Result<Explanation, Error> {
+    let v1::Explanation { path, message, details, awaiting_approval, approval } = explanation;
+    let approval = approval.map(prompt_from_wire).transpose()?.map(Box::new);
+    let path = to_dot_path(&path).into();
+    Ok(Explanation { path, message, details, awaiting_approval, approval })
+}
+
+pub fn describe_shown_file(file: &ShownFile) -> v1::Artifact {
+    let mut artifact = artifacts::describe_file(&file.path, &file.content);
+    if file.is_object {
+        artifact.set_kind(ArtifactKind::Object);
+    }
+    artifact
+}
+
+fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error> {
+    let v1::ApprovalPrompt { message, artifacts: shown, missing, truncated } = prompt;
+    let mut files = Vec::new();
+    for artifact in shown.into_iter().filter_map(|shown| shown.artifact) {
+        files.push(ShownFile {
+            path: artifacts::path_from_wire(&artifact.path, &artifact.raw_path).to_owned(),
+            content: artifacts::content_of(&artifact)?,
+            is_object: artifact.kind() == ArtifactKind::Object,
+        });
+    }
+    Ok(ApprovalPrompt { message, request: None, files, missing, is_truncated: truncated })
+}
