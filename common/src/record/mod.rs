@@ -24,7 +24,7 @@ pub mod watch;
 
 use std::sync::Arc;
 
-pub use approval::ApprovalDecision;
+pub use approval::{ApprovalDecision, ApprovalPrompt, ShowRequest, ShownFile};
 use bincode::{Decode, Encode};
 pub use pipeline_description::step_settings;
 pub use run_log::{

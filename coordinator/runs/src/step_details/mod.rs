@@ -62,7 +62,7 @@ pub(crate) fn get(
         return Ok(response);
     };
     let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
-    response.set_kind(kind_to_wire(kind));
+    response.set_kind(dagmar_proto::convert::step_kind_to_wire(kind));
     response.description =
         graph.step_description(last.section, last.node).unwrap_or_default().to_owned();
     let settings = step_settings(&graph, last.section, last.node).into_iter().take(SETTINGS_MAX);
@@ -156,21 +156,6 @@ fn record_of(row: TimelineRow) -> NodeRecord {
         exported,
         frame_count,
         approval,
-    }
-}
-
-fn kind_to_wire(kind: StepKind) -> v1::StepKind {
-    match kind {
-        StepKind::Command => v1::StepKind::Command,
-        StepKind::Python => v1::StepKind::Python,
-        StepKind::Notebook => v1::StepKind::Notebook,
-        StepKind::Approval => v1::StepKind::Approval,
-        StepKind::Wait => v1::StepKind::Wait,
-        StepKind::Run => v1::StepKind::Run,
-        StepKind::Stub => v1::StepKind::Stub,
-        StepKind::Map => v1::StepKind::Map,
-        StepKind::Loop => v1::StepKind::Loop,
-        StepKind::Group => v1::StepKind::Group,
     }
 }
 
