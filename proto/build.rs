@@ -5,14 +5,16 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 16] = [
     "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
+    "dagmar/v1/graph.proto",
     "dagmar/v1/control.proto",
     "dagmar/v1/inspect.proto",
     "dagmar/v1/run.proto",
     "dagmar/v1/diagram.proto",
     "dagmar/v1/pipeline.proto",
+    "dagmar/v1/overview.proto",
     "dagmar/v1/worker.proto",
     "dagmar/v1/pool.proto",
     "dagmar/v1/worker_admin.proto",

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use dagmar_common::graph::parse_bytes;
+use dagmar_common::record::RunState;
 use dagmar_common::record::run_filter::ListRunsQuery;
-use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_common::time::{Span, WallTime};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -67,46 +67,25 @@ pub struct RunFilter {
 }
 
 impl RunFilter {
-    pub fn is_empty(&self) -> bool {
-        let RunFilter { state, pipeline, tag, since } = self;
-        state.is_empty() && pipeline.is_none() && tag.is_none() && since.is_none()
-    }
-
-    /// The query for the runs that may match. It cannot distinguish queued and interrupted runs from
-    /// running ones.
     pub fn query(&self) -> ListRunsQuery {
-        let status = |state: &StateChoice| match state {
-            StateChoice::Queued | StateChoice::Running | StateChoice::Interrupted => {
-                RunStatus::Running
+        let states = |state: &StateChoice| match state {
+            StateChoice::Running => {
+                vec![RunState::Running, RunState::Paused, RunState::AwaitingApproval]
             }
-            StateChoice::Done => RunStatus::Succeeded,
-            StateChoice::Failed => RunStatus::Failed,
-            StateChoice::Cancelled => RunStatus::Cancelled,
+            StateChoice::Queued => vec![RunState::Queued],
+            StateChoice::Interrupted => vec![RunState::Interrupted],
+            StateChoice::Done => vec![RunState::Succeeded],
+            StateChoice::Failed => vec![RunState::Failed],
+            StateChoice::Cancelled => vec![RunState::Cancelled],
         };
         ListRunsQuery {
-            statuses: self.state.iter().map(status).collect(),
+            states: self.state.iter().flat_map(states).collect(),
             pipeline: self.pipeline.clone().unwrap_or_default(),
+            match_file_names: self.pipeline.is_some(),
             tag: self.tag.clone().unwrap_or_default(),
             since: self.since,
             ..ListRunsQuery::default()
         }
-    }
-
-    pub fn matches(&self, run: &RunSummary) -> bool {
-        let state = match run.state() {
-            RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
-                StateChoice::Running
-            }
-            RunState::Queued => StateChoice::Queued,
-            RunState::Interrupted => StateChoice::Interrupted,
-            RunState::Succeeded => StateChoice::Done,
-            RunState::Failed => StateChoice::Failed,
-            RunState::Cancelled => StateChoice::Cancelled,
-        };
-        (self.state.is_empty() || self.state.contains(&state))
-            && self.pipeline.as_ref().is_none_or(|name| run.is_of_pipeline(name))
-            && self.tag.as_ref().is_none_or(|tag| *tag == run.tag)
-            && self.since.is_none_or(|since| run.submitted_at >= since)
     }
 }
 

@@ -4,6 +4,7 @@
 
 use bincode::{Decode, Encode};
 
+use crate::context::RunContext;
 use crate::graph::Partitioning;
 use crate::ids::RunId;
 use crate::partition::{Calendar, PartitionNo};
@@ -129,6 +130,34 @@ fn error_line(step: &NodeRecord) -> String {
         (None, Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
         (None, _) => truncated(&step.reason),
     }
+}
+
+/// The scheduled time that a run answers for. A retry, a copy and a backfill come after it.
+pub fn own_scheduled_time(context: &RunContext, generation: u32) -> Option<WallTime> {
+    let is_repeated = generation > 0
+        || context.original_run_id.is_some()
+        || context.deployment.as_ref().is_some_and(|it| it.backfill.is_some());
+    context.scheduled_time.filter(|_| !is_repeated)
+}
+
+/// When a run becomes late, given the `deadline` of its pipeline.
+pub fn run_deadline(
+    context: &RunContext,
+    generation: u32,
+    submitted: WallTime,
+    limit: Option<Span>,
+) -> Option<WallTime> {
+    let limit = limit.filter(|_| is_real_run(context))?;
+    // A copy of an old run, as `run --from` makes it, is not late from its start.
+    let is_triggered = context.deployment.as_ref().is_some_and(|it| it.ticket.is_some());
+    let scheduled = own_scheduled_time(context, generation)
+        .filter(|time| is_triggered || time.plus(limit) > submitted);
+    Some(scheduled.unwrap_or(submitted).plus(limit))
+}
+
+/// False for a mocked run or a reproduction, whose results say nothing about the pipeline.
+pub fn is_real_run(context: &RunContext) -> bool {
+    !context.is_mocked() && context.reproduction.is_none()
 }
 
 /// Shortens a text to the length that an alert keeps.

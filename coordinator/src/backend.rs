@@ -2,7 +2,7 @@
 
 mod retention;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +15,11 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
+use dagmar_common::time::WallTime;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::paging::ParameterFilter;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
@@ -99,14 +101,6 @@ impl ClusterBackend {
         runs.sort_by(|a, b| (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id)));
         Ok(runs)
     }
-
-    /// The history, or while the shared store is unreachable, this coordinator's copy of it. Live
-    /// runs need no store, so they must stay listed.
-    fn available_history(&self) -> Result<RunHistory, Error> {
-        let is_store_unavailable =
-            self.mirror.as_ref().is_some_and(|mirror| mirror.is_store_unavailable());
-        if is_store_unavailable { Ok(self.history.clone()) } else { self.history() }
-    }
 }
 
 impl RunBackend for ClusterBackend {
@@ -114,6 +108,14 @@ impl RunBackend for ClusterBackend {
         // Earlier leaders may have archived runs that this coordinator has not seen.
         self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
         Ok(self.history.clone())
+    }
+
+    /// The history, or while the shared store is unreachable, this coordinator's copy of it. Live
+    /// runs need no store, so they must stay listed.
+    fn available_history(&self) -> Result<RunHistory, Error> {
+        let is_store_unavailable =
+            self.mirror.as_ref().is_some_and(|mirror| mirror.is_store_unavailable());
+        if is_store_unavailable { Ok(self.history.clone()) } else { self.history() }
     }
 
     /// A run leaves the state only when its archive is durable, so one of the two has it.
@@ -172,9 +174,20 @@ impl RunBackend for ClusterBackend {
         Self::merge(live, &self.available_history()?)
     }
 
-    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
+    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error> {
         let history = self.available_history()?;
-        paging::page(self.live.list()?, &history, query)
+        paging::page(self.live.list()?, &history, query, filter)
+    }
+
+    fn live(&self) -> Result<Vec<RunSummary>, Error> {
+        self.live.list()
+    }
+
+    fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
+        self.live.read(move |state| {
+            let read = |run: RunId| state.find_run(&run).map(|view| (run, view.deadline()));
+            runs.into_iter().filter_map(read).collect()
+        })
     }
 
     fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {

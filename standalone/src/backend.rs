@@ -19,7 +19,7 @@ use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::paging::page_in_memory;
+use dagmar_runs::paging::{ParameterFilter, page_in_memory};
 use dagmar_runs::{
     ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
     data_parameters,
@@ -274,18 +274,26 @@ impl RunBackend for StandaloneBackend {
         Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
     }
 
-    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
+    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error> {
         // The index of a directory with very many runs is read only as far as needed.
-        let limit = if query.statuses == [RunStatus::Running] {
-            Some(1)
+        let limit = if query.admits_ended_runs() {
+            let (limit, include_parameters) = (query.limit, query.include_parameters);
+            let unfiltered = ListRunsQuery { limit, include_parameters, ..Default::default() };
+            limit.checked_add(1).filter(|_| *query == unfiltered)
         } else {
-            let is_unfiltered =
-                *query == ListRunsQuery { limit: query.limit, ..Default::default() };
-            query.limit.checked_add(1).filter(|_| is_unfiltered)
+            Some(1)
         };
         let runs = self.scan(limit, |damage| self.notices.warn(damage))?;
         let runs = runs.into_iter().map(|(summary, presence)| self.enrich(summary, &presence));
-        page_in_memory(runs.collect(), query)
+        page_in_memory(runs.collect(), query, filter)
+    }
+
+    fn live(&self) -> Result<Vec<RunSummary>, Error> {
+        let live = live_directory::list(&self.project)?.into_iter();
+        let live = live.filter(|(run, _)| !self.is_archived(run)).filter_map(|(run, presence)| {
+            Some(self.enrich(self.summary_from_files(&run), &presence.ok()?))
+        });
+        Ok(live.collect())
     }
 
     fn start(&self, mut launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {

@@ -320,6 +320,7 @@ pub fn import(directory: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, 
 /// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
 pub struct OpenBundle {
     pub service: Arc<dyn RunService>,
+    pub(crate) backend: StandaloneBackend,
     /// The path as the caller gave it.
     pub file: String,
     // Not owned by the service, whose clones may outlive the caller on a server's threads.
@@ -333,7 +334,12 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     install(&project, Path::new(file), None)?;
     let mut directory = StandaloneBackend::new(project, notices);
     directory.bundle = Some(file.into());
-    Ok(OpenBundle { service: directory.service(), file: file.to_owned(), _temp: temp })
+    Ok(OpenBundle {
+        service: directory.service(),
+        backend: directory,
+        file: file.to_owned(),
+        _temp: temp,
+    })
 }
 
 pub(crate) fn read_only(file: &str) -> Error {

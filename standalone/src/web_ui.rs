@@ -14,6 +14,7 @@ use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
 use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
 use dagmar_coordinator::grpc::blobs::ClusterBlobs;
+use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::runs::RunGrpc;
 use dagmar_coordinator::web;
 use dagmar_proto::convert::to_status;
@@ -68,7 +69,8 @@ impl UiServer {
 
 impl UiBackend for StandaloneBackend {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
-        let mut routes = run_routes(self.service());
+        let overview = OverviewGrpc::server(self.clone(), None);
+        let mut routes = run_routes(self.service()).add_service(overview);
         // The texts of large values.
         let catalog = self.project.catalog();
         if catalog.is_dir() {
@@ -80,7 +82,8 @@ impl UiBackend for StandaloneBackend {
 
 impl UiBackend for OpenBundle {
     fn routes(&self, _: &Handle) -> Result<Router, Error> {
-        Ok(run_routes(self.service.clone()).into_axum_router())
+        let overview = OverviewGrpc::server(self.backend.clone(), None);
+        Ok(run_routes(self.service.clone()).add_service(overview).into_axum_router())
     }
 }
 

@@ -30,6 +30,27 @@ pub struct LsArguments {
     pub quiet: bool,
     #[command(flatten)]
     pub filter: RunFilter,
+    /// Only runs whose ID, pipeline, tag or partition contains this text, ignoring case
+    #[arg(long, value_name = "TEXT")]
+    pub search: Option<String>,
+    /// Only runs that started with this parameter. Can be repeated
+    #[arg(short = 'p', long = "param", value_name = "NAME=VALUE", value_parser = parse_parameter)]
+    pub param: Vec<(String, String)>,
+}
+
+impl LsArguments {
+    fn query(&self) -> ListRunsQuery {
+        ListRunsQuery {
+            search: self.search.clone().unwrap_or_default(),
+            parameters: self.param.iter().cloned().collect(),
+            ..self.filter.query()
+        }
+    }
+}
+
+fn parse_parameter(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as region=eu")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
@@ -38,7 +59,7 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     match arguments.output {
         OutputFormat::Json => print_runs_json(&runs)?,
         OutputFormat::Table if arguments.quiet => print_lines(runs.iter().map(|run| &run.run_id))?,
-        OutputFormat::Table if runs.is_empty() && arguments.filter.is_empty() => {
+        OutputFormat::Table if runs.is_empty() && arguments.query() == ListRunsQuery::default() => {
             session.hint("no runs yet; start one with `dagmar run FILE`");
         }
         OutputFormat::Table if runs.is_empty() => session.hint("no matching runs"),
@@ -62,10 +83,10 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
 
 /// Returns the runs to show, and whether older runs are left out.
 fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>, bool), Error> {
-    let (service, query) = (&*session.service, arguments.filter.query());
+    let (service, query) = (&*session.service, arguments.query());
     let limit = if arguments.all { usize::MAX } else { DEFAULT_LIMIT };
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
-    if has_more && (query.statuses.is_empty() || query.statuses.contains(&RunStatus::Running)) {
+    if has_more && query.admits(RunStatus::Running) {
         let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..query };
         let (live, _) = list_runs(service, live, usize::MAX)?;
         runs.retain(|run| live.iter().all(|live| live.run_id != run.run_id));
@@ -73,7 +94,6 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
         runs.extend(live);
         runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
     }
-    runs.retain(|run| arguments.filter.matches(run));
     Ok((runs, has_more))
 }
 

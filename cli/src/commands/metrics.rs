@@ -121,7 +121,7 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunTarg
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
-    let runs = runs.into_iter().rev().filter(|run| filter.matches(run));
+    let runs = runs.into_iter().rev();
     Ok(runs.map(|run| RunTarget::run(run.run_id)).collect())
 }
 

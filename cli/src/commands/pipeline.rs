@@ -35,6 +35,16 @@ pub enum PipelineAction {
         #[arg(long, value_name = "FROM..TO")]
         partitions: Option<String>,
     },
+    /// Show what differs between two versions of a pipeline
+    Diff {
+        /// Pipeline name
+        #[arg(add = names())]
+        name: String,
+        /// Version to compare from
+        left: u32,
+        /// Version to compare to [default: the current version]
+        right: Option<u32>,
+    },
     /// Stop triggers and backfills from starting runs. Runs in progress continue
     Pause {
         /// Pipeline name
@@ -82,6 +92,21 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             let found =
                 service.pipeline(v1::GetPipelineRequest { name: name.clone(), partitions })?;
             (render::details_json(&found), render::details(&found, &session.out))
+        }
+        PipelineAction::Diff { name, left, right } => {
+            let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
+                name: name.clone(),
+                left_version: *left,
+                right_version: right.unwrap_or_default(),
+            })?;
+            let mut lines: Vec<String> = diff.changes.iter().map(|line| escaped(line)).collect();
+            for file in diff.files.iter().filter(|file| !file.text_diff.is_empty()) {
+                lines.extend([String::new(), escaped(&file.name)]);
+                lines.extend(file.text_diff.lines().map(|line| format!("  {}", escaped(line))));
+            }
+            let file = |it: &v1::Cause| json!({ "name": it.name, "text_diff": it.text_diff });
+            let files: Vec<_> = diff.files.iter().map(file).collect();
+            (json!({ "changes": diff.changes, "files": files }), lines)
         }
         PipelineAction::Pause { name } => {
             let pipeline = service.pause_pipeline(name, true)?;

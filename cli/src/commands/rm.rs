@@ -77,7 +77,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
 fn policy(arguments: &RemoveArguments) -> v1::RetentionPolicy {
     let filter = &arguments.filter;
     v1::RetentionPolicy {
-        statuses: filter.query().statuses.into_iter().map(run_status_to_wire).collect(),
+        statuses: filter.query().states.iter().map(|it| run_status_to_wire(it.status())).collect(),
         pipeline: filter.pipeline.clone(),
         tag: filter.tag.clone(),
         submitted_since: filter.since.map(timestamp),

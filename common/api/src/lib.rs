@@ -32,6 +32,7 @@ use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
 use dagmar_common::record::{RunState, RunStatus, RunSummary, Submission};
+use dagmar_common::value::Value;
 use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
@@ -147,6 +148,11 @@ pub trait RunAccess: Send + Sync + 'static {
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         Ok(self.progress(run, 0)?.summary)
+    }
+
+    /// The parameters with which the run started, sorted by name.
+    fn initial_parameters(&self, run: &RunId) -> Result<Vec<(Arc<str>, Value)>, Error> {
+        Ok(self.run_log(run)?.record.initial_parameters)
     }
 
     /// Returns when the steps of a part of the run waited and ran.

@@ -16,6 +16,11 @@ pub trait PipelineService: Send + Sync {
 
     fn pipeline(&self, request: v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error>;
 
+    fn diff_versions(
+        &self,
+        request: v1::DiffPipelineVersionsRequest,
+    ) -> Result<v1::DiffPipelineVersionsResponse, Error>;
+
     fn start_pipeline(
         &self,
         request: v1::StartPipelineRequest,

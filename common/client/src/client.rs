@@ -32,7 +32,7 @@ use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
-use dagmar_common::record::{RunSummary, Submission, display};
+use dagmar_common::record::{Submission, display};
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_proto::convert::{
     MalformedMessage, from_status, is_transport_error, list_request, request_id_bytes,
@@ -568,8 +568,7 @@ impl RunService for Client {
             let request = request.clone();
             self.call(async |mut rpc| rpc.list_runs(request).await)
         })?;
-        let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
-        Ok(RunPage { runs: runs.map_err(malformed_error)?, next_page_token: page.next_page_token })
+        page.try_into().map_err(malformed_error)
     }
 }
 

@@ -1,21 +1,35 @@
 //! Paginated queries for lists of runs.
 
-use super::{RunStatus, RunSummary};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{RunState, RunStatus, RunSummary};
+use crate::ids::RunId;
 use crate::time::WallTime;
+use crate::value::Value;
 
 /// A filter for runs, which are listed newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListRunsQuery {
     /// Empty for runs of every status.
     pub statuses: Vec<RunStatus>,
+    /// Empty for runs in every state.
+    pub states: Vec<RunState>,
     /// Empty for runs of every pipeline.
     pub pipeline: String,
+    /// Lets `pipeline` also match a file name, with or without the extension.
+    pub match_file_names: bool,
     /// Empty for runs with every tag.
     pub tag: String,
     /// Runs that started at this time or later.
     pub since: Option<WallTime>,
     /// Runs that started before this time.
     pub until: Option<WallTime>,
+    /// Text in the id, the pipeline, the tag or the partition, ignoring case.
+    pub search: String,
+    /// Initial parameters, with their values as in `-p name=value`.
+    pub parameters: BTreeMap<String, String>,
+    pub include_parameters: bool,
     pub limit: usize,
     /// The cursor from the previous page; empty for the first page.
     pub page_token: String,
@@ -27,19 +41,52 @@ pub struct RunPage {
     pub runs: Vec<RunSummary>,
     /// Empty on the last page.
     pub next_page_token: String,
+    /// With `include_parameters`: the initial parameters of `runs`, shortened for display.
+    pub parameters: BTreeMap<RunId, Vec<(Arc<str>, Value)>>,
 }
 
 impl ListRunsQuery {
+    /// Applies every filter except `parameters`, which a summary does not have.
     pub fn matches(&self, run: &RunSummary) -> bool {
         // A retried run has two start times.
         let mut submit_times = run.first_submitted_at.into_iter().chain([run.submitted_at]);
         (self.statuses.is_empty() || self.statuses.contains(&run.status))
-            && (self.pipeline.is_empty() || run.is_of_pipeline(&self.pipeline))
+            && (self.states.is_empty() || self.states.contains(&run.state()))
+            && (self.pipeline.is_empty()
+                || self.pipeline == run.pipeline
+                || (self.match_file_names && run.is_of_pipeline(&self.pipeline)))
             && (self.tag.is_empty() || self.tag == run.tag)
             && submit_times.any(|at| {
                 self.since.is_none_or(|since| at >= since)
                     && self.until.is_none_or(|until| at < until)
             })
+            && (self.search.is_empty() || self.matches_search(run))
+    }
+
+    fn matches_search(&self, run: &RunSummary) -> bool {
+        let search = self.search.to_lowercase();
+        let texts = [run.run_id.as_str(), &run.pipeline, &run.tag, &run.partition];
+        texts.iter().any(|text| text.to_lowercase().contains(&search))
+    }
+
+    /// The declared types are unknown here, so `7` matches both the number and the string.
+    pub fn matches_parameters(&self, values: &[(Arc<str>, Value)]) -> bool {
+        self.parameters.iter().all(|(name, text)| {
+            let found = values.iter().find(|(other, _)| **other == **name);
+            found
+                .is_some_and(|(_, value)| value.unquoted() == *text || *value == Value::infer(text))
+        })
+    }
+
+    /// Whether a run with this status can match.
+    pub fn admits(&self, status: RunStatus) -> bool {
+        (self.statuses.is_empty() || self.statuses.contains(&status))
+            && (self.states.is_empty() || self.states.iter().any(|it| it.status() == status))
+    }
+
+    pub fn admits_ended_runs(&self) -> bool {
+        let ended = [RunStatus::Succeeded, RunStatus::Failed, RunStatus::Cancelled];
+        ended.into_iter().any(|status| self.admits(status))
     }
 }
 

@@ -43,6 +43,19 @@ impl RunState {
         }
     }
 
+    pub fn status(self) -> RunStatus {
+        match self {
+            RunState::Queued
+            | RunState::Running
+            | RunState::Paused
+            | RunState::AwaitingApproval
+            | RunState::Interrupted => RunStatus::Running,
+            RunState::Succeeded => RunStatus::Succeeded,
+            RunState::Failed => RunStatus::Failed,
+            RunState::Cancelled => RunStatus::Cancelled,
+        }
+    }
+
     pub fn hold(self) -> Option<RunHold> {
         match self {
             RunState::Queued => Some(RunHold::Queued),

@@ -48,6 +48,7 @@ impl SubmissionBuilder<'_> {
         let mut query = ListRunsQuery {
             statuses: vec![RunStatus::Succeeded],
             pipeline: pipeline.unwrap_or_default().to_owned(),
+            match_file_names: true,
             limit: PAGE_RUNS,
             ..ListRunsQuery::default()
         };

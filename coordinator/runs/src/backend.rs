@@ -1,24 +1,35 @@
 //! What differs between the runs of a cluster and those of a directory.
 
+use std::collections::HashMap;
+
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
+use dagmar_common::alert::run_deadline;
 use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::archive::Archive;
+use crate::paging::ParameterFilter;
 use crate::{Retention, RunHistory, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
 pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// The archives of ended runs.
     fn history(&self) -> Result<RunHistory, Error>;
+
+    /// The history for listings, which may be incomplete while a shared store is unreachable.
+    fn available_history(&self) -> Result<RunHistory, Error> {
+        self.history()
+    }
 
     /// Calls `call` with the run where it is now, and again if the run moved meanwhile.
     fn with_run<T>(
@@ -36,7 +47,24 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// All runs, oldest first. The summary of a live run may have only its name and start time.
     fn summaries(&self) -> Result<Vec<RunSummary>, Error>;
 
-    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error>;
+    /// One page of runs, without their parameters.
+    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error>;
+
+    /// The runs that have not been archived, in any order.
+    fn live(&self) -> Result<Vec<RunSummary>, Error>;
+
+    /// When each of these live runs becomes late, if ever. Runs that cannot be read are left out.
+    fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
+        let read = |run: RunId| {
+            let RunLog { record, graph, .. } = self.with_run(&run, |it| it.run_log(&run)).ok()?;
+            let limit = decode_settings(&graph).ok()?.deadline;
+            Some((
+                run,
+                run_deadline(&record.context, record.generation, record.submitted_at, limit),
+            ))
+        };
+        Ok(runs.into_iter().filter_map(read).collect())
+    }
 
     /// Writes a run to the log, and returns when it is durable.
     fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error>;

@@ -162,6 +162,16 @@ pub fn length(history: &RunHistory) -> Result<u64, Error> {
     }
 }
 
+/// Opens the index, and returns its length between two appends.
+pub(crate) fn open_at_end(history: &RunHistory) -> Result<Option<(File, u64)>, Error> {
+    let Some(file) = open(history)? else { return Ok(None) };
+    let to_error = |error| Error::storage("read", &history.index_path(), &error);
+    file.lock_shared().map_err(to_error)?;
+    let length = file.metadata().map_err(to_error)?.len();
+    file.unlock().map_err(to_error)?;
+    Ok(Some((file, length)))
+}
+
 /// The runs in the lines from an offset on.
 pub fn read_from(history: &RunHistory, offset: u64) -> Result<Vec<RunSummary>, Error> {
     let path = history.index_path();

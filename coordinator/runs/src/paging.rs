@@ -14,6 +14,9 @@ use crate::{RunHistory, index};
 /// The index lines that are scanned for one page. A page may therefore be short, or empty.
 const LINES_MAX: usize = 20_000;
 
+/// The runs whose parameters are read for one page.
+const PARAMETER_READS_MAX: usize = 1_000;
+
 /// The lines at the end of the index that are searched for ended runs which are still in the state.
 const HELD_SCAN_LINES_MAX: usize = 1_000;
 
@@ -31,8 +34,65 @@ fn sort_key(run: &RunSummary) -> SortKey {
     (run.submitted_at, run.run_id.clone())
 }
 
+/// Whether a run has the `parameters` of the query. Each call reads the record of the run.
+pub type ParameterFilter<'a> = &'a dyn Fn(&RunSummary) -> bool;
+
+/// Collects the runs of one page from those that match the rest of the query.
+struct Selection<'a> {
+    query: &'a ListRunsQuery,
+    filter: ParameterFilter<'a>,
+    runs: Vec<RunSummary>,
+    parameter_reads: usize,
+}
+
+impl<'a> Selection<'a> {
+    fn new(query: &'a ListRunsQuery, filter: ParameterFilter<'a>) -> Self {
+        Selection { query, filter, runs: Vec::new(), parameter_reads: 0 }
+    }
+
+    fn is_full(&self) -> bool {
+        self.runs.len() >= self.query.limit.max(1) || self.parameter_reads >= PARAMETER_READS_MAX
+    }
+
+    fn offer(&mut self, run: RunSummary) {
+        let needs_read = !self.query.parameters.is_empty();
+        self.parameter_reads += usize::from(needs_read);
+        if !needs_read || (self.filter)(&run) {
+            self.runs.push(run);
+        }
+    }
+
+    /// Offers runs newest first. Returns the key of the last one if more follow.
+    fn offer_all(
+        &mut self,
+        mut runs: Vec<RunSummary>,
+        before: Option<&SortKey>,
+    ) -> Option<SortKey> {
+        runs.retain(|run| self.query.matches(run) && before.is_none_or(|it| sort_key(run) < *it));
+        runs.sort_by_key(|run| Reverse(sort_key(run)));
+        let mut last = None;
+        for run in runs {
+            if self.is_full() {
+                return last;
+            }
+            last = Some(sort_key(&run));
+            self.offer(run);
+        }
+        None
+    }
+
+    fn into_page(self, next: Option<PageToken>) -> RunPage {
+        let next_page_token = next.map(|token| token.to_string()).unwrap_or_default();
+        RunPage { runs: self.runs, next_page_token, ..RunPage::default() }
+    }
+}
+
 /// A page of runs that are all in memory.
-pub fn page_in_memory(mut runs: Vec<RunSummary>, query: &ListRunsQuery) -> Result<RunPage, Error> {
+pub fn page_in_memory(
+    runs: Vec<RunSummary>,
+    query: &ListRunsQuery,
+    filter: ParameterFilter<'_>,
+) -> Result<RunPage, Error> {
     let before = match &*query.page_token {
         "" => None,
         text => match PageToken::parse(text) {
@@ -40,23 +100,9 @@ pub fn page_in_memory(mut runs: Vec<RunSummary>, query: &ListRunsQuery) -> Resul
             _ => return Err(invalid_token(text)),
         },
     };
-    let next = retain_page(&mut runs, query, before.as_ref());
-    let next = next.map(|before| PageToken::Live { length: 0, before: Some(before) }.to_string());
-    Ok(RunPage { runs, next_page_token: next.unwrap_or_default() })
-}
-
-/// Keeps the runs of the next page, newest first. Returns the key of the last one if more follow.
-fn retain_page(
-    runs: &mut Vec<RunSummary>,
-    query: &ListRunsQuery,
-    before: Option<&SortKey>,
-) -> Option<SortKey> {
-    runs.retain(|run| query.matches(run) && before.is_none_or(|before| sort_key(run) < *before));
-    runs.sort_by_key(|run| Reverse(sort_key(run)));
-    let limit = query.limit.max(1);
-    let has_more = runs.len() > limit;
-    runs.truncate(limit);
-    runs.last().filter(|_| has_more).map(sort_key)
+    let mut selection = Selection::new(query, filter);
+    let last = selection.offer_all(runs, before.as_ref());
+    Ok(selection.into_page(last.map(|last| PageToken::Live { length: 0, before: Some(last) })))
 }
 
 fn invalid_token(text: &str) -> Error {
@@ -68,14 +114,15 @@ pub fn page(
     mut live: Vec<RunSummary>,
     history: &RunHistory,
     query: &ListRunsQuery,
+    filter: ParameterFilter<'_>,
 ) -> Result<RunPage, Error> {
     let token = match &*query.page_token {
         "" => PageToken::Live { length: index::length(history)?, before: None },
         text => PageToken::parse(text).ok_or_else(|| invalid_token(text))?,
     };
-    let limit = query.limit.max(1);
-    let (mut runs, mut offset) = match token {
-        PageToken::Ended { before } => (Vec::new(), before),
+    let mut selection = Selection::new(query, filter);
+    let mut offset = match token {
+        PageToken::Ended { before } => before,
         PageToken::Live { length, before } => {
             drop_indexed(&mut live, history, length)?;
             let mut recent: BTreeMap<RunId, RunSummary> = BTreeMap::new();
@@ -83,30 +130,25 @@ pub fn page(
             for run in ended.into_iter().chain(live) {
                 recent.insert(run.run_id.clone(), run);
             }
-            let mut recent: Vec<RunSummary> = recent.into_values().collect();
-            if let Some(before) = retain_page(&mut recent, query, before.as_ref()) {
-                let next = PageToken::Live { length, before: Some(before) }.to_string();
-                return Ok(RunPage { runs: recent, next_page_token: next });
+            let before = selection.offer_all(recent.into_values().collect(), before.as_ref());
+            if before.is_some() {
+                return Ok(selection.into_page(Some(PageToken::Live { length, before })));
             }
-            (recent, length)
+            if query.admits_ended_runs() { length } else { 0 }
         }
     };
     let mut lines = 0;
-    if runs.len() < limit {
+    if !selection.is_full() {
         offset = index::scan_backwards(history, offset, &mut |run| {
             lines += 1;
-            let is_listed = runs.iter().any(|listed| listed.run_id == run.run_id);
+            let is_listed = selection.runs.iter().any(|listed| listed.run_id == run.run_id);
             if query.matches(&run) && !is_listed && !is_superseded(history, &run) {
-                runs.push(run);
+                selection.offer(run);
             }
-            runs.len() < limit && lines < LINES_MAX
+            !selection.is_full() && lines < LINES_MAX
         })?;
     }
-    let next = match offset {
-        0 => String::new(),
-        before => PageToken::Ended { before }.to_string(),
-    };
-    Ok(RunPage { runs, next_page_token: next })
+    Ok(selection.into_page((offset > 0).then_some(PageToken::Ended { before: offset })))
 }
 
 /// Drops ended runs that are already indexed. Readers can hold them in the state for a while.
@@ -177,7 +219,7 @@ mod tests {
     fn pages(live: &[RunSummary], history: &RunHistory, query: &ListRunsQuery) -> Vec<Vec<String>> {
         let (mut query, mut pages) = (query.clone(), Vec::new());
         loop {
-            let page = page(live.to_vec(), history, &query).unwrap();
+            let page = page(live.to_vec(), history, &query, &|_| true).unwrap();
             pages.push(page.runs.iter().map(|run| run.run_id.to_string()).collect());
             if page.next_page_token.is_empty() {
                 return pages;
@@ -208,7 +250,7 @@ mod tests {
         let mut query = ListRunsQuery { limit: 3, ..ListRunsQuery::default() };
         let mut lengths = Vec::new();
         loop {
-            let page = page_in_memory(all.clone(), &query).unwrap();
+            let page = page_in_memory(all.clone(), &query, &|_| true).unwrap();
             lengths.push((page.runs.len(), page.runs[0].run_id.to_string()));
             query.page_token = page.next_page_token;
             if query.page_token.is_empty() {
@@ -217,7 +259,20 @@ mod tests {
         }
         assert_eq!(lengths, [(3, "r0006".into()), (3, "r0003".into()), (1, "r0000".into())]);
         query.page_token = "ended:7".into();
-        assert!(page_in_memory(all, &query).is_err());
+        assert!(page_in_memory(all, &query, &|_| true).is_err());
+    }
+
+    #[test]
+    fn a_page_reads_the_parameters_of_a_bounded_number_of_runs() {
+        let all = Vec::from_iter((0..1_500).map(|number| run(number, RunStatus::Failed)));
+        let parameters = [("n".to_owned(), "7".to_owned())].into();
+        let mut query = ListRunsQuery { limit: 10, parameters, ..ListRunsQuery::default() };
+        let filter = |run: &RunSummary| run.submitted_at == WallTime(7);
+        let first = page_in_memory(all.clone(), &query, &filter).unwrap();
+        assert!(first.runs.is_empty());
+        query.page_token = first.next_page_token;
+        let second = page_in_memory(all, &query, &filter).unwrap();
+        assert_eq!((second.runs.len(), &*second.next_page_token), (1, ""));
     }
 
     #[test]
@@ -226,11 +281,11 @@ mod tests {
         let history = RunHistory::at(dir.path());
         let running = |number| run(number, RunStatus::Running);
         let query = ListRunsQuery { limit: 1, ..ListRunsQuery::default() };
-        let first = page(vec![running(2), running(1)], &history, &query).unwrap();
+        let first = page(vec![running(2), running(1)], &history, &query, &|_| true).unwrap();
         assert_eq!(first.runs[0].run_id.as_str(), "r0002");
         index::append(&history, &run(1, RunStatus::Failed)).unwrap();
         let query = ListRunsQuery { page_token: first.next_page_token, ..query };
-        let second = page(vec![running(2)], &history, &query).unwrap();
+        let second = page(vec![running(2)], &history, &query, &|_| true).unwrap();
         assert_eq!(second.runs[0].run_id.as_str(), "r0001");
     }
 
@@ -266,7 +321,7 @@ mod tests {
         assert_eq!(pages(&[], &history, &no_match).concat(), [""; 0]);
         for after in ["x", "ended:", "live:1:2", "ended:-1"] {
             let query = ListRunsQuery { page_token: after.into(), ..query.clone() };
-            assert!(page(Vec::new(), &history, &query).is_err(), "{after}");
+            assert!(page(Vec::new(), &history, &query, &|_| true).is_err(), "{after}");
         }
     }
 

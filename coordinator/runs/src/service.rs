@@ -26,8 +26,8 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
-    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, remove, reproduce, resolve, retry,
-    run_log_json,
+    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, listing, remove, reproduce, resolve,
+    retry, run_log_json,
 };
 
 /// The runs of a cluster or of a directory.
@@ -81,7 +81,7 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
-        self.0.list(query)
+        listing::list(&self.0, query)
     }
 
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {

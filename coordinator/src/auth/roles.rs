@@ -71,8 +71,11 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.BlobService/PutCacheEntries", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheSalt", Roles(WORKERS)),
     ("/dagmar.v1.BlobService/GetCacheEntry", Roles(WORKERS)),
+    ("/dagmar.v1.OverviewService/ListAttentionItems", Roles(VIEWERS)),
+    ("/dagmar.v1.OverviewService/ListPipelineOverviews", Roles(VIEWERS)),
     ("/dagmar.v1.PipelineService/CreateBackfill", Roles(SUBMITTERS)),
     ("/dagmar.v1.PipelineService/DeployPipeline", Roles(SUBMITTERS)),
+    ("/dagmar.v1.PipelineService/DiffPipelineVersions", Roles(VIEWERS)),
     ("/dagmar.v1.PipelineService/GetPipeline", Roles(VIEWERS)),
     ("/dagmar.v1.PipelineService/ListBackfills", Roles(VIEWERS)),
     ("/dagmar.v1.PipelineService/ListPipelines", Roles(VIEWERS)),
@@ -127,10 +130,11 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 12] = [
+const LEADER_ONLY: [&str; 13] = [
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.PipelineService/",
+    "/dagmar.v1.OverviewService/",
     // Output goes to every coordinator.
     "/dagmar.v1.WorkerService/Lease",
     "/dagmar.v1.WorkerAdminService/",

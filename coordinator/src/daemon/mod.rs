@@ -45,6 +45,7 @@ use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
+use crate::grpc::overview::OverviewGrpc;
 use crate::grpc::pipelines::PipelineGrpc;
 use crate::grpc::pools::PoolGrpc;
 use crate::grpc::runs::RunGrpc;
@@ -185,7 +186,7 @@ fn run_daemon(
         destinations.clone(),
     );
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
-    let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
+    let _sweeper = Sweeper::start(backend.clone(), arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
     let objects =
         ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
@@ -212,6 +213,7 @@ fn run_daemon(
         AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(OverviewGrpc::server(backend, Some(pipelines.clone())))
         .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(PoolGrpc::server(live.clone()))

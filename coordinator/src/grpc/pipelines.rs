@@ -57,6 +57,13 @@ impl PipelineService for PipelineGrpc {
         self.call(request, |it, request, _| it.get(&request)).await
     }
 
+    async fn diff_pipeline_versions(
+        &self,
+        request: Request<v1::DiffPipelineVersionsRequest>,
+    ) -> Result<Response<v1::DiffPipelineVersionsResponse>, Status> {
+        self.call(request, |it, request, _| it.diff_versions(&request)).await
+    }
+
     async fn start_pipeline(
         &self,
         request: Request<v1::StartPipelineRequest>,

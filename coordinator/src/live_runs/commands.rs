@@ -13,6 +13,7 @@ use dagmar_common::record::watch::{
 };
 use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
+use dagmar_common::value::Value;
 use dagmar_coordinator_core::command::{Command, ImportRun, RetryStep, StagedPart, SubmitRun};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::query::{self, RunningTrials};
@@ -190,6 +191,10 @@ impl RunAccess for LiveRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let (state, running_trials) = self.copy_of_run(run)?;
         run_log_of(state, running_trials, run)
+    }
+
+    fn initial_parameters(&self, run: &RunId) -> Result<Vec<(Arc<str>, Value)>, Error> {
+        self.read_run(run, |view| view.record().initial_parameters)
     }
 
     /// Reads the state directly, because the web UI polls this even for large runs.

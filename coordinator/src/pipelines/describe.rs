@@ -5,20 +5,23 @@ use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::limits::BACKFILL_PARTITIONS_MAX;
 use dagmar_common::parameter;
 use dagmar_common::partition::{Calendar, PartitionNo};
-use dagmar_common::record::RunStatus;
+use dagmar_common::record::{RunStatus, Submission};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{
-    Condition, DeployedPipeline, MetConditions, PipelineRun, PipelineVersion,
+    Condition, DeployedPipeline, MetConditions, PipelineRefusal, PipelineRun, PipelineVersion,
 };
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{duration, named_value, run_status_to_wire, timestamp};
 use dagmar_proto::v1;
+use dagmar_runs::overview::DeployedPipelines;
+use prost::Message as _;
 
-use super::{Pipelines, backfills, template};
+use super::{Pipelines, backfills, changes, refusal_error, template};
 
 const PAGE_SIZE_MAX: usize = 1_000;
 const RECENT_PARTITIONS: i32 = 31;
@@ -48,23 +51,17 @@ impl Pipelines {
     pub fn get(&self, request: &v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error> {
         let (name, pipeline) = (&request.name, self.find(&request.name)?);
         let mut summary = self.summary(name, &pipeline);
-        let partitions = if request.partitions.is_empty() && pipeline.settings.partition.is_none() {
-            Vec::new()
+        let page = if request.partitions.is_empty() && pipeline.settings.partition.is_none() {
+            PartitionPage::default()
         } else {
-            let calendar = calendar_of(name, &pipeline)?;
-            let numbers = match &*request.partitions {
-                "" => recent_partitions(&pipeline, &calendar),
-                text => parse_range(&calendar, text)?.collect(),
-            };
-            numbers
-                .into_iter()
-                .map(|number| partition_status(&pipeline, &calendar, number))
-                .collect()
+            partition_page(&pipeline, &calendar_of(name, &pipeline)?, &request.partitions)?
         };
         // The rest is useful even while the store is unavailable.
         let digest = pipeline.current_version().template;
         let template = template::load(&self.blobs, digest, name, RequestId::default());
         let template = template.inspect_err(|error| summary.errors.push(error.message.clone()));
+        let declared = template.as_ref().map(|it| settable_parameters(it, &pipeline.settings));
+        let declared_parameters = declared.unwrap_or_default();
         let parameters = template.map(|it| it.parameters).unwrap_or_default();
         let visible = parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));
         let upstream = pipeline.settings.triggers.success.iter();
@@ -75,7 +72,10 @@ impl Pipelines {
             pipeline: Some(summary),
             versions: pipeline.versions.values().rev().map(version).collect(),
             parameters: visible.map(|(name, value)| named_value(name, value)).collect(),
-            partitions,
+            declared_parameters,
+            partitions: page.partitions,
+            older_partitions: page.older,
+            newer_partitions: page.newer,
             backfills: pipeline
                 .backfills
                 .values()
@@ -85,6 +85,24 @@ impl Pipelines {
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
             waiting_for: upstream.filter(is_awaited).cloned().collect(),
+        })
+    }
+
+    pub fn diff_versions(
+        &self,
+        request: &v1::DiffPipelineVersionsRequest,
+    ) -> Result<v1::DiffPipelineVersionsResponse, Error> {
+        let (name, pipeline) = (&request.name, self.find(&request.name)?);
+        let load = |number: u32| {
+            let version = (pipeline.versions.get(&number))
+                .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number)))?;
+            template::load(&self.blobs, version.template, name, RequestId::default())
+        };
+        let right = Some(request.right_version).filter(|it| *it > 0).unwrap_or(pipeline.current);
+        let (left, right) = (load(request.left_version)?, load(right)?);
+        Ok(v1::DiffPipelineVersionsResponse {
+            changes: changes::between(&self.blobs, &left, &right)?,
+            files: dagmar_runs::diff::project_files(&self.blobs, [&left, &right])?,
         })
     }
 
@@ -136,6 +154,74 @@ impl Pipelines {
     }
 }
 
+impl DeployedPipelines for Pipelines {
+    fn names(&self) -> Result<Vec<Arc<str>>, Error> {
+        let read = |state: &State| state.deployments().iter().map(|(it, _)| it.clone()).collect();
+        Ok(self.driver.read(read)?)
+    }
+
+    fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error> {
+        let found: Vec<(String, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
+            let find = |name: String| state.deployments().get(&name).map(|it| (name, it.clone()));
+            names.into_iter().filter_map(find).collect()
+        })?;
+        Ok(found.iter().map(|(name, pipeline)| self.summary(name, pipeline)).collect())
+    }
+
+    fn start_error(&self, name: &str) -> Option<String> {
+        let launch_error = self.launch_errors().get(name).cloned();
+        launch_error.or_else(|| self.objects.error_of(name))
+    }
+}
+
+/// The start and the end of a partition follow from its key.
+fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Vec<v1::Parameter> {
+    let derived = settings.partition.iter().flat_map(|it| it.parameter_names().into_iter().skip(1));
+    let derived: Vec<String> = derived.collect();
+    // The graph was verified when it was deployed.
+    let mut declared = v1::Graph::decode(&template.graph[..]).unwrap_or_default().parameters;
+    declared.retain(|it| !parameter::is_hidden(&it.name) && !derived.contains(&it.name));
+    declared
+}
+
+/// Some partitions, and the ranges of the same length on both sides.
+#[derive(Default)]
+struct PartitionPage {
+    partitions: Vec<v1::PartitionStatus>,
+    older: String,
+    newer: String,
+}
+
+/// An empty `range` selects the recent partitions.
+fn partition_page(
+    pipeline: &DeployedPipeline,
+    calendar: &Calendar<'_>,
+    range: &str,
+) -> Result<PartitionPage, Error> {
+    let (oldest, complete) = (calendar.partitioning().first, calendar.last_complete(clock::wall()));
+    let newest = pipeline.partitions.keys().next_back().map_or(complete, |it| complete.max(*it));
+    let (listed, first, last, count) = if range.is_empty() {
+        let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
+        (recent_partitions(pipeline, calendar, first..=complete), first, newest, RECENT_PARTITIONS)
+    } else {
+        let listed: Vec<PartitionNo> = parse_range(calendar, range)?.collect();
+        let [first, last] = [listed.first(), listed.last()].map(|it| *it.unwrap_or(&oldest));
+        (listed, first, last, last.0 - first.0 + 1)
+    };
+    let text = |from: i32, to: i32| {
+        let (from, to) = (oldest.max(PartitionNo(from)), newest.min(PartitionNo(to)));
+        if from > to {
+            return String::new();
+        }
+        format!("{}..{}", calendar.key(from), calendar.key(to))
+    };
+    Ok(PartitionPage {
+        partitions: listed.into_iter().map(|it| partition_status(pipeline, calendar, it)).collect(),
+        older: text(first.0 - count, first.0 - 1),
+        newer: text(last.0 + 1, last.0 + count),
+    })
+}
+
 pub(super) fn calendar_of<'a>(
     name: &str,
     pipeline: &'a DeployedPipeline,
@@ -167,15 +253,17 @@ fn numbers(
 }
 
 /// The latest partitions, and the latest of the others that have a run or wait for one.
-fn recent_partitions(pipeline: &DeployedPipeline, calendar: &Calendar<'_>) -> Vec<PartitionNo> {
-    let last = calendar.last_complete(clock::wall());
-    let first = calendar.partitioning().first.max(PartitionNo(last.0 - RECENT_PARTITIONS + 1));
+fn recent_partitions(
+    pipeline: &DeployedPipeline,
+    calendar: &Calendar<'_>,
+    latest: RangeInclusive<PartitionNo>,
+) -> Vec<PartitionNo> {
     let others = pipeline.partitions.iter().rev().filter(|(number, row)| {
-        !(first..=last).contains(number)
+        !latest.contains(number)
             && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
     });
     let others = others.map(|(number, _)| *number).take(RECENT_PARTITIONS as usize);
-    let mut recent: Vec<PartitionNo> = numbers(first..=last).chain(others).collect();
+    let mut recent: Vec<PartitionNo> = numbers(latest.clone()).chain(others).collect();
     recent.sort_unstable();
     recent
 }

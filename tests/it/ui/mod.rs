@@ -1,3 +1,4 @@
 //! The web UI.
 
 pub mod access;
+mod overview;

@@ -68,6 +68,15 @@ impl PipelineService for Client {
         })
     }
 
+    fn diff_versions(
+        &self,
+        request: v1::DiffPipelineVersionsRequest,
+    ) -> Result<v1::DiffPipelineVersionsResponse, Error> {
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.diff_pipeline_versions(request).await
+        })
+    }
+
     fn start_pipeline(
         &self,
         mut request: v1::StartPipelineRequest,

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::alert::{Alert, AlertPartition, AlertSubject, StepFailures, truncated};
+use dagmar_common::alert::{
+    Alert, AlertPartition, AlertSubject, StepFailures, is_real_run, own_scheduled_time,
+    run_deadline, truncated,
+};
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
 use dagmar_common::ids::RunNo;
@@ -65,10 +68,7 @@ impl State {
         let Some(run) = self.runs.slot(number).map(|slot| self.runs.get(slot)) else { return };
         let context = &run.context.fields;
         let deployment = context.deployment.as_ref();
-        let is_repeated = run.generation > 0
-            || context.original_run_id.is_some()
-            || deployment.is_some_and(|it| it.backfill.is_some());
-        let scheduled = context.scheduled_time.filter(|_| !is_repeated);
+        let scheduled = own_scheduled_time(context, run.generation);
         // A due run takes over the watch on its scheduled time, unless that has ended already.
         let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
             (Some(deployment), Some(time)) => {
@@ -77,11 +77,7 @@ impl State {
             }
             _ => false,
         };
-        let Some(limit) = run.alert_settings().and_then(|it| it.deadline) else { return };
-        // A copy of an old run, as `run --from` makes it, is not late from its start.
-        let is_triggered = deployment.is_some_and(|it| it.ticket.is_some());
-        let scheduled = scheduled.filter(|time| is_triggered || time.plus(limit) > run.submitted);
-        let deadline = scheduled.unwrap_or(run.submitted).plus(limit);
+        let Some(deadline) = run.deadline() else { return };
         if !has_watch_ended || deadline > entry.wall {
             self.alerts.watch(Watched::Run(number), deadline);
         }
@@ -237,11 +233,13 @@ fn named_recipients(settings: &PipelineSettings, events: &[AlertEvent]) -> Recip
 }
 
 impl RunRow {
-    /// None for a mocked run or a reproduction, whose results say nothing about the pipeline.
     fn alert_settings(&self) -> Option<&PipelineSettings> {
-        let context = &self.context.fields;
-        let is_real = !context.is_mocked() && context.reproduction.is_none();
-        is_real.then_some(&self.graph.graph.settings)
+        is_real_run(&self.context.fields).then_some(&self.graph.graph.settings)
+    }
+
+    pub(crate) fn deadline(&self) -> Option<WallTime> {
+        let limit = self.graph.graph.settings.deadline;
+        run_deadline(&self.context.fields, self.generation, self.submitted, limit)
     }
 
     fn recipients(&self, events: &[AlertEvent], includes_operator: bool) -> Recipients {

@@ -12,6 +12,7 @@ use dagmar_common::record::{
     NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
 };
 use dagmar_common::scope::Scope;
+use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
@@ -100,6 +101,11 @@ impl<'a> RunView<'a> {
     /// Whether the run was cancelled or exceeded its time limit.
     pub fn is_stopping(&self) -> bool {
         self.run.stop.is_some()
+    }
+
+    /// When the run becomes late.
+    pub fn deadline(&self) -> Option<WallTime> {
+        self.run.deadline()
     }
 
     pub fn graph(&self) -> &'a Arc<Graph> {

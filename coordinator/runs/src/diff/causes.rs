@@ -22,7 +22,6 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, CauseKind, Relevance};
 use dagmar_storage::BlobSource;
-use dagmar_storage::credential_files::{is_credential_text, is_password_text};
 use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
@@ -157,7 +156,7 @@ impl CauseList {
     }
 }
 
-fn subject(kind: CauseKind, name: &str) -> String {
+pub(super) fn subject(kind: CauseKind, name: &str) -> String {
     let noun = match kind {
         CauseKind::Parameter | CauseKind::ParameterFile
             if dagmar_common::parameter::is_hidden(name) =>
@@ -700,10 +699,8 @@ impl<'a> Search<'a> {
                     _ => None,
                 };
             }
-            is_credential = texts
-                .iter()
-                .flatten()
-                .any(|text| is_credential_text(text) || is_password_text(path.as_path(), text));
+            is_credential =
+                texts.iter().flatten().any(|text| text::has_credential(path.as_path(), text));
         }
         if is_credential {
             self.causes.changed(blame, CauseKind::CredentialFile, name);
@@ -940,7 +937,7 @@ fn state_of_entry(entry: &Entry) -> FileState {
 }
 
 /// The files and links that differ between two trees, sorted by path.
-fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<&Entry>; 2])> {
+pub(super) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<&Entry>; 2])> {
     let added = right.entries().iter().filter(|entry| left.get(&entry.path).is_none());
     let paths = left.entries().iter().chain(added).map(|entry| &*entry.path);
     let pairs = paths.map(|path| (path, [left.get(path), right.get(path)]));

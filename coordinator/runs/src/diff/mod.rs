@@ -3,6 +3,7 @@
 //! Everything comes from the records and the catalog. Today's files play no part.
 
 mod causes;
+mod project_files;
 mod reads;
 mod results;
 mod text;
@@ -19,6 +20,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 use dagmar_storage::tree::StoreLister;
 use dagmar_storage::{BlobStore, files};
+pub use project_files::project_files;
 
 use crate::blobs::ServiceBlobs;
 use crate::steps::for_each_step;

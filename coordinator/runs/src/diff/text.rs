@@ -6,6 +6,7 @@ use std::time::Duration;
 use dagmar_common::data::FileContent;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_storage::credential_files::{is_credential_text, is_password_text};
 use dagmar_storage::tree::{self, ContentReader};
 use dagmar_storage::{BlobSource, regular_file};
 use similar::TextDiff;
@@ -66,6 +67,11 @@ pub(super) fn read(blobs: &dyn BlobSource, content: &FileContent) -> Result<Opti
 
 fn decode(bytes: Vec<u8>) -> Option<String> {
     String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+}
+
+/// Whether a text must not be shown, whatever the name of its file.
+pub(super) fn has_credential(path: &Path, text: &str) -> bool {
+    is_credential_text(text) || is_password_text(path, text)
 }
 
 /// The hunks of a unified diff, shortened if they are long.

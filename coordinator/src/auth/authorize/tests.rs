@@ -41,12 +41,15 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.ClusterService/TransferLeadership ...oa..
 /dagmar.v1.DiagramService/GetDiagram         .vsoa..
 /dagmar.v1.DiagramService/GetTimeline        .vsoa..
+/dagmar.v1.OverviewService/ListAttentionItems .vsoa..
+/dagmar.v1.OverviewService/ListPipelineOverviews .vsoa..
 /dagmar.v1.PeerService/AddLearner            ......p
 /dagmar.v1.PeerService/Handshake             ......p
 /dagmar.v1.PeerService/InstallSnapshot       ......p
 /dagmar.v1.PeerService/SendRaftMessages      ......p
 /dagmar.v1.PipelineService/CreateBackfill    ..soa..
 /dagmar.v1.PipelineService/DeployPipeline    ..soa..
+/dagmar.v1.PipelineService/DiffPipelineVersions .vsoa..
 /dagmar.v1.PipelineService/GetPipeline       .vsoa..
 /dagmar.v1.PipelineService/ListBackfills     .vsoa..
 /dagmar.v1.PipelineService/ListPipelines     .vsoa..

@@ -1,0 +1,162 @@
+//! What needs somebody's attention.
+
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+use std::sync::PoisonError;
+
+use dagmar_common::alert::StepFailures;
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::display::format_span_short;
+use dagmar_common::record::watch::Explanation;
+use dagmar_common::record::{RunState, RunStatus, RunSummary};
+use dagmar_common::step_path::format_step_path;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
+use dagmar_proto::convert::timestamp;
+use dagmar_proto::v1::{self, AttentionItem, AttentionKind};
+
+use super::Overview;
+use crate::RunBackend;
+
+const ITEMS_PER_KIND: usize = 20;
+
+/// Identifies one generation of a run, even if the id of a removed run is used again.
+type Generation = (RunId, u32, WallTime);
+
+/// What takes a run log to find out, and never changes. Each call drops the entries that it does
+/// not use.
+#[derive(Default)]
+pub(super) struct RunFacts {
+    failures: HashMap<Generation, Failure>,
+    deadlines: HashMap<Generation, Option<WallTime>>,
+}
+
+#[derive(Clone, Default)]
+struct Failure {
+    /// A step path; empty if no step has failed.
+    step: String,
+    message: String,
+}
+
+impl<B: RunBackend> Overview<B> {
+    pub fn attention(&self) -> Result<v1::ListAttentionItemsResponse, Error> {
+        let (now, mut live) = (clock::wall(), self.backend.live()?);
+        live.retain(|run| run.status == RunStatus::Running);
+        live.sort_by_key(|run| Reverse(run.submitted_at));
+        let in_state = |state| live.iter().filter(|run| run.state() == state).collect::<Vec<_>>();
+        let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
+        let mut failed: Vec<RunSummary> = self.ended()?.failures(now).cloned().collect();
+        failed.retain(|run| !retried.contains(&run.run_id));
+        failed.sort_by_key(|run| Reverse(run.ended_at));
+
+        let mut response = v1::ListAttentionItemsResponse::default();
+        add(&mut response, in_state(RunState::AwaitingApproval), |run| self.approval_item(run));
+
+        let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = std::mem::take(&mut facts.failures);
+        add(&mut response, failed, |run| {
+            let key = generation(&run);
+            let failure = known.remove(&key).or_else(|| first_failure(&self.backend, &run).ok());
+            facts.failures.extend(failure.clone().map(|failure| (key, failure)));
+            let Failure { step, message } = failure.unwrap_or_default();
+            let message = if message.is_empty() { run.reason.clone() } else { message };
+            let time = run.ended_at.map(timestamp);
+            AttentionItem { step, time, ..item(AttentionKind::Failure, &run, message) }
+        });
+        add(&mut response, self.late_runs(&live, &mut facts, now)?, |(run, deadline)| {
+            let message = format!("{} past its deadline", format_span_short(now.since(deadline)));
+            AttentionItem {
+                time: Some(timestamp(deadline)),
+                ..item(AttentionKind::Late, run, message)
+            }
+        });
+        drop(facts);
+
+        add(&mut response, in_state(RunState::Interrupted), |run| {
+            let message = "its process exited before the run ended".to_owned();
+            item(AttentionKind::Interrupted, run, message)
+        });
+        let blocked = self.deployed_names()?.into_iter().filter_map(|name| {
+            let message = self.deployed.as_ref()?.start_error(&name)?;
+            let (kind, pipeline) = (AttentionKind::Blocked.into(), name.to_string());
+            Some(AttentionItem { kind, pipeline, message, ..AttentionItem::default() })
+        });
+        add(&mut response, blocked.collect(), |item| item);
+        Ok(response)
+    }
+
+    /// One item for each run, so that a map of approvals does not displace the others.
+    fn approval_item(&self, run: &RunSummary) -> AttentionItem {
+        let id = &run.run_id;
+        // The run may have ended since it was listed.
+        let reasons = self.backend.with_run(id, |access| access.explain(id, None));
+        match reasons.unwrap_or_default().iter().find(|reason| reason.awaiting_approval) {
+            Some(reason) => AttentionItem {
+                step: format_step_path(&reason.path),
+                ..item(AttentionKind::Approval, run, question(reason))
+            },
+            None => item(AttentionKind::Approval, run, run.reason.clone()),
+        }
+    }
+
+    /// The runs that have passed their deadline, the latest deadline first.
+    fn late_runs<'a>(
+        &self,
+        live: &'a [RunSummary],
+        facts: &mut RunFacts,
+        now: WallTime,
+    ) -> Result<Vec<(&'a RunSummary, WallTime)>, Error> {
+        // As with the alert, a run that somebody has paused or stopped is not late.
+        let is_watched = |run: &&RunSummary| match run.state() {
+            RunState::Running => run.reason.is_empty(),
+            state => matches!(state, RunState::Queued | RunState::AwaitingApproval),
+        };
+        let watched = || live.iter().filter(is_watched);
+        let mut known = std::mem::take(&mut facts.deadlines);
+        let unknown = watched().filter(|run| !known.contains_key(&generation(run)));
+        let mut found = self.backend.deadlines(unknown.map(|run| run.run_id.clone()).collect())?;
+        let mut late = Vec::new();
+        for run in watched() {
+            let key = generation(run);
+            if let Some(deadline) = known.remove(&key).or_else(|| found.remove(&run.run_id)) {
+                facts.deadlines.insert(key, deadline);
+                late.extend(deadline.filter(|time| *time <= now).map(|time| (run, time)));
+            }
+        }
+        late.sort_by_key(|(_, deadline)| Reverse(*deadline));
+        Ok(late)
+    }
+}
+
+/// The first failed step of an ended run, and its error line.
+fn first_failure(backend: &impl RunBackend, run: &RunSummary) -> Result<Failure, Error> {
+    let run_log = backend.with_run(&run.run_id, |access| access.run_log(&run.run_id))?;
+    let StepFailures { steps, error } = StepFailures::find(run_log.entries.map_while(Result::ok));
+    let step = steps.first().map(|path| format_step_path(path)).unwrap_or_default();
+    Ok(Failure { step, message: error })
+}
+
+/// The question follows the command that answers it.
+fn question(approval: &Explanation) -> String {
+    approval.message.split_once("`: ").map_or("", |(_, question)| question).to_owned()
+}
+
+fn generation(run: &RunSummary) -> Generation {
+    (run.run_id.clone(), run.generation, run.submitted_at)
+}
+
+fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem {
+    let (kind, pipeline, run) = (kind.into(), run.pipeline.clone(), Some(run.into()));
+    AttentionItem { kind, pipeline, run, message, ..AttentionItem::default() }
+}
+
+/// Describes the first items of one kind, and counts the others.
+fn add<T>(
+    response: &mut v1::ListAttentionItemsResponse,
+    all: Vec<T>,
+    describe: impl FnMut(T) -> AttentionItem,
+) {
+    response.omitted_count += all.len().saturating_sub(ITEMS_PER_KIND) as u64;
+    response.items.extend(all.into_iter().take(ITEMS_PER_KIND).map(describe));
+}

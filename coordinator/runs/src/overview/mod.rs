@@ -1,0 +1,108 @@
+//! Summaries across all runs and pipelines. The web UI polls them, so whatever is expensive and
+//! cannot change is kept between calls.
+
+mod attention;
+mod ended;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use dagmar_common::error::Error;
+use dagmar_common::record::RunSummary;
+use dagmar_daemon::clock;
+use dagmar_proto::v1;
+
+use self::attention::RunFacts;
+use self::ended::{EndedRuns, insert_run};
+use crate::RunBackend;
+
+const PAGE_SIZE_DEFAULT: usize = 50;
+const PAGE_SIZE_MAX: usize = 200;
+
+/// The deployed pipelines of a cluster.
+pub trait DeployedPipelines: Send + Sync {
+    fn names(&self) -> Result<Vec<Arc<str>>, Error>;
+
+    /// Leaves out the names that are not deployed.
+    fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error>;
+
+    /// Why the pipeline cannot start its runs at the moment.
+    fn start_error(&self, name: &str) -> Option<String>;
+}
+
+/// The operations of `dagmar.v1.OverviewService`.
+pub struct Overview<B> {
+    backend: B,
+    deployed: Option<Arc<dyn DeployedPipelines>>,
+    ended: Mutex<EndedRuns>,
+    facts: Mutex<RunFacts>,
+}
+
+impl<B: RunBackend> Overview<B> {
+    pub fn new(backend: B, deployed: Option<Arc<dyn DeployedPipelines>>) -> Self {
+        Overview { backend, deployed, ended: Mutex::default(), facts: Mutex::default() }
+    }
+
+    pub fn pipelines(
+        &self,
+        request: &v1::ListPipelineOverviewsRequest,
+    ) -> Result<v1::ListPipelineOverviewsResponse, Error> {
+        let size = match request.page_size {
+            0 => PAGE_SIZE_DEFAULT,
+            size => PAGE_SIZE_MAX.min(size as usize),
+        };
+        let deployed_names = self.deployed_names()?;
+        // Live runs first, so that a run that ends in between is found twice instead of missed.
+        let live = self.backend.live()?;
+        let ended = self.ended()?;
+
+        let search = request.search.to_lowercase();
+        let names: BTreeSet<&str> = (ended.latest.keys().map(String::as_str))
+            .chain(live.iter().map(|run| run.pipeline.as_str()))
+            .chain(deployed_names.iter().map(|name| &**name))
+            .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
+            .collect();
+        let total_size = names.len() as u64;
+        let mut following = names.into_iter().filter(|name| **name > *request.page_token);
+        let with_runs =
+            |name: &str| (name.to_owned(), ended.latest.get(name).cloned().unwrap_or_default());
+        let mut page: BTreeMap<String, Vec<RunSummary>> =
+            following.by_ref().take(size).map(with_runs).collect();
+        let has_more = following.count() > 0;
+        let next_page_token = page.keys().next_back().filter(|_| has_more).cloned();
+        drop(ended);
+
+        for run in live {
+            if let Some(runs) = page.get_mut(&run.pipeline) {
+                insert_run(runs, run);
+            }
+        }
+        let summaries = match &self.deployed {
+            Some(deployed) => deployed.summaries(page.keys().cloned().collect())?,
+            None => Vec::new(),
+        };
+        let mut summaries: BTreeMap<String, v1::PipelineSummary> =
+            summaries.into_iter().map(|summary| (summary.name.clone(), summary)).collect();
+        let pipelines = page.into_iter().map(|(name, runs)| v1::PipelineOverview {
+            deployment: summaries.remove(&name),
+            runs: runs.iter().map(Into::into).collect(),
+            name,
+        });
+        Ok(v1::ListPipelineOverviewsResponse {
+            pipelines: pipelines.collect(),
+            next_page_token: next_page_token.unwrap_or_default(),
+            total_size,
+        })
+    }
+
+    fn deployed_names(&self) -> Result<Vec<Arc<str>>, Error> {
+        self.deployed.as_ref().map_or(Ok(Vec::new()), |deployed| deployed.names())
+    }
+
+    fn ended(&self) -> Result<MutexGuard<'_, EndedRuns>, Error> {
+        let history = self.backend.available_history()?;
+        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.refresh(&history, clock::wall())?;
+        Ok(ended)
+    }
+}
