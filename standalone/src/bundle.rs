@@ -320,9 +320,9 @@ pub fn import(directory: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, 
 /// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
 pub struct OpenBundle {
     pub service: Arc<dyn RunService>,
+    pub(crate) backend: StandaloneBackend,
     /// The path as the caller gave it.
     pub file: String,
-    pub(crate) catalog: PathBuf,
     // Not owned by the service, whose clones may outlive the caller on a server's threads.
     _temp: TempDir,
 }
@@ -332,10 +332,14 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let project = Project::at(temp.path());
     project.prepare()?;
     install(&project, Path::new(file), None)?;
-    let catalog = project.catalog();
     let mut directory = StandaloneBackend::new(project, notices);
     directory.bundle = Some(file.into());
-    Ok(OpenBundle { service: directory.service(), file: file.to_owned(), catalog, _temp: temp })
+    Ok(OpenBundle {
+        service: directory.service(),
+        backend: directory,
+        file: file.to_owned(),
+        _temp: temp,
+    })
 }
 
 pub(crate) fn read_only(file: &str) -> Error {

@@ -15,6 +15,7 @@ use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
 use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
 use dagmar_coordinator::grpc::blobs::ClusterBlobs;
+use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::pools::PoolGrpc;
 use dagmar_coordinator::grpc::runs::RunGrpc;
 use dagmar_coordinator::web::{self, UiSource, UrlSigner};
@@ -75,8 +76,9 @@ impl UiServer {
 
 impl UiBackend for StandaloneBackend {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
-        let routes =
-            run_routes(self.service()).add_service(PoolGrpc::server(Arc::new(self.clone())));
+        let routes = run_routes(self.service())
+            .add_service(OverviewGrpc::server(self.clone(), None))
+            .add_service(PoolGrpc::server(Arc::new(self.clone())));
         Ok(add_blobs(routes, &self.project.catalog(), runtime)?.into_axum_router())
     }
 
@@ -87,8 +89,9 @@ impl UiBackend for StandaloneBackend {
 
 impl UiBackend for OpenBundle {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
-        let routes = run_routes(self.service.clone());
-        Ok(add_blobs(routes, &self.catalog, runtime)?.into_axum_router())
+        let overview = OverviewGrpc::server(self.backend.clone(), None);
+        let routes = run_routes(self.service.clone()).add_service(overview);
+        Ok(add_blobs(routes, &self.backend.project.catalog(), runtime)?.into_axum_router())
     }
 
     fn source(&self) -> UiSource {

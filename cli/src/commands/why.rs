@@ -7,8 +7,8 @@ use dagmar_api::explanations::describe_shown_file;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::NodeKind;
-use dagmar_common::record::{ApprovalPrompt, RunState};
 use dagmar_common::record::json::StepIndex;
+use dagmar_common::record::{ApprovalPrompt, RunState};
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::steps::find_step;
 

@@ -1,5 +1,6 @@
 //! The web UI.
 
 pub mod access;
-pub mod approvals;
-pub mod web_service;
+mod approvals;
+mod overview;
+mod web_service;

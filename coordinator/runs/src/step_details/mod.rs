@@ -16,6 +16,7 @@ use dagmar_common::record::{
     FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, child_run, step_settings,
 };
 use dagmar_common::step_path::parse_step_path;
+use dagmar_proto::convert::step_kind_to_wire;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
@@ -62,7 +63,7 @@ pub(crate) fn get(
         return Ok(response);
     };
     let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
-    response.set_kind(dagmar_proto::convert::step_kind_to_wire(kind));
+    response.set_kind(step_kind_to_wire(kind));
     response.description =
         graph.step_description(last.section, last.node).unwrap_or_default().to_owned();
     let settings = step_settings(&graph, last.section, last.node).into_iter().take(SETTINGS_MAX);
@@ -133,8 +134,13 @@ fn unreached_row(
         } else {
             (NodeStatus::Waiting, "")
         };
+        let kind = match graph.resolve_path(path).and_then(|mut all| all.pop()) {
+            Some(last) => graph.step_kind(last.section, last.node),
+            None => StepKind::Frame,
+        };
         return Ok(Some(TimelineRow {
             path: path.into(),
+            kind,
             status,
             reason: reason.into(),
             ..Default::default()
