@@ -135,7 +135,7 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const LEADER_ONLY: [&str; 13] = [
+const LEADER_ONLY: &[&str] = &[
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.StepService/",
     "/dagmar.v1.RunService/",

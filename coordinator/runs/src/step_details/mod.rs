@@ -63,7 +63,7 @@ pub(crate) fn get(
         return Ok(response);
     };
     let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
-    response.set_kind(step_kind_to_wire(kind));
+    response.kind = step_kind_to_wire(kind);
     response.description =
         graph.step_description(last.section, last.node).unwrap_or_default().to_owned();
     let settings = step_settings(&graph, last.section, last.node).into_iter().take(SETTINGS_MAX);
