@@ -31,6 +31,11 @@ python *args:
     cargo build
     sdk/python/check {{ args }}
 
+# Lint, type-check and test the web UI; needs Node.js and Chromium
+web *args:
+    cargo build
+    web/check {{ args }}
+
 # Format the Rust code
 fmt:
     cargo fmt --all

@@ -91,16 +91,12 @@ install_uv() {
 
 install_system_test_tools() {
   apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
-    psql:postgresql chromedriver:chromium chromedriver:chromium-driver systemd-analyze:systemd \
+    psql:postgresql chromium:chromium systemd-analyze:systemd \
     go:golang-go npm:npm make:make
   # Debian ships the venv module separately.
   python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
   install_s3_server
   install_uv
-  if [ -z "${DAGMAR_AXE:-}" ]; then
-    (cd "$scratch" && tar -xzf "$(npm pack --silent axe-core@4.14.1)")
-    export DAGMAR_AXE=$scratch/package/axe.min.js
-  fi
   if [ -z "${DAGMAR_AZURITE:-}" ] && ! command -v azurite-blob >/dev/null; then
     npm install --silent --ignore-scripts --prefix "$scratch/azurite" azurite@3.35.0
     export DAGMAR_AZURITE=$scratch/azurite/node_modules/.bin/azurite-blob

@@ -16,6 +16,8 @@ export default defineConfig({
     // The Content Security Policy allows no fonts in data URLs.
     assetsInlineLimit: 0,
   },
+  // Lets a worker load code on demand.
+  worker: { format: "es" },
   server: {
     host: "127.0.0.1",
     proxy: { "^/(?!src/|node_modules/|@|favicon|index\\.html|\\?|$)": backend },

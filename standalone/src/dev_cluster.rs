@@ -19,6 +19,7 @@ use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_coordinator::auth::authority::{self, CertificateAuthority};
 use dagmar_coordinator::auth::local_token;
+use dagmar_proto::v1;
 use dagmar_storage::{files, ignore_if_empty};
 use dagmar_submission::run_names;
 use dagmar_worker::daemon::stop_tasks;
@@ -431,7 +432,13 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
     let start = Instant::now();
     while let Some(left) = READY_TIMEOUT.checked_sub(start.elapsed()) {
         match changes.recv_timeout(left) {
-            Ok(RunChange::Ended { status: RunStatus::Succeeded, .. }) => return Ok(()),
+            Ok(RunChange::Ended { status: RunStatus::Succeeded, .. }) => {
+                // Otherwise it would be listed among the user's pipelines.
+                let run_ids = vec![run.to_string()];
+                return client
+                    .remove(v1::RemoveRunsRequest { run_ids, ..<_>::default() })
+                    .map(drop);
+            }
             Ok(RunChange::Ended { .. }) | Err(_) => break,
             Ok(_) => {}
         }

@@ -31,6 +31,5 @@ mod step_functions;
 mod systemd;
 mod task_user;
 mod tls;
-mod ui;
 mod users;
 mod virtual_environments;

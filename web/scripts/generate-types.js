@@ -1,4 +1,4 @@
-// Converts the OpenAPI document on stdin to src/api/schema.ts.
+// Converts the OpenAPI document on stdin to src/api/schema.ts, or to the file in its argument.
 
 import { writeFileSync } from "node:fs";
 import { text } from "node:stream/consumers";
@@ -26,4 +26,5 @@ const source = [
   table("StreamingMethods", "application/x-ndjson"),
   astToString(await openapiTS({ ...document, paths: {} }, options)),
 ];
-writeFileSync(new URL("../src/api/schema.ts", import.meta.url), source.join("\n"));
+const output = process.argv[2] ?? new URL("../src/api/schema.ts", import.meta.url);
+writeFileSync(output, source.join("\n"));

@@ -15,7 +15,7 @@ use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct UiArguments {
-    /// Run or exported file to open [default: the list of runs]
+    /// Run or exported file to open [default: the overview]
     #[arg(value_name = "RUN|FILE", add = crate::completion::runs_and_files())]
     pub run: Option<String>,
     /// Port to listen on [default: any free port]

@@ -193,7 +193,7 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
 #[cfg(test)]
 mod tests {
     use dagmar_common::lease::{ExitReason, LogRange};
-    use dagmar_common::record::{AttemptRecord, AttemptStatus, RepeatedFrames};
+    use dagmar_common::record::{AttemptRecord, AttemptStatus, FrameRecord, RepeatedFrames};
 
     use super::*;
 
@@ -275,7 +275,10 @@ mod tests {
         let map = dagmar_fixtures::node("m", NodeStatus::Succeeded);
         let failed = |path| dagmar_fixtures::node(path, NodeStatus::Failed);
         let nodes = [NodeRecord { frame_count: 3, reason, ..map }, failed("m.1.a"), failed("z")];
-        let lines = rendered(&nodes.map(RunLogEntry::Node), Screen::plain());
+        let mut entries = Vec::from(nodes.map(RunLogEntry::Node));
+        let item = FrameRecord { path: "m.1".into(), label: "".into(), status: NodeStatus::Failed };
+        entries.insert(1, RunLogEntry::Frame(item));
+        let lines = rendered(&entries, Screen::plain());
         assert!(lines[1].starts_with("  z  ") && lines[2].starts_with("  m[1].a  "), "{lines:#?}");
         assert_eq!(lines[3], "  m  1 of 3 items failed (allowed)");
     }

@@ -153,6 +153,7 @@ fn node(path: &str, status: NodeStatus) -> RunLogEntry {
         exported: Vec::new(),
         frame_count: 0,
         approval: None,
+        wait_ended_at: None,
     })
 }
 

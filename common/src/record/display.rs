@@ -351,6 +351,14 @@ pub fn missing_output(attempt: &AttemptRecord) -> String {
     }
 }
 
+/// Ends a text that is too long with an ellipsis.
+pub fn shorten(mut text: String, chars_max: usize) -> String {
+    if let Some((end, _)) = text.char_indices().nth(chars_max) {
+        text.replace_range(end.., "…");
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

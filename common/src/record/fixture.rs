@@ -82,6 +82,7 @@ pub fn plain_node(path: &str) -> NodeRecord {
         exported: Vec::new(),
         frame_count: 0,
         approval: None,
+        wait_ended_at: None,
     }
 }
 

@@ -208,6 +208,8 @@ pub struct NodeRecord {
     pub frame_count: u32,
     /// The decision that ended an approval step.
     pub approval: Option<Box<ApprovalDecision>>,
+    /// When a wait, a child run or an unanswered approval ended: no attempt records that.
+    pub wait_ended_at: Option<WallTime>,
 }
 
 impl NodeRecord {

@@ -72,9 +72,8 @@ impl ListRunsQuery {
     /// The declared types are unknown here, so `7` matches both the number and the string.
     pub fn matches_parameters(&self, values: &[(Arc<str>, Value)]) -> bool {
         self.parameters.iter().all(|(name, text)| {
-            let found = values.iter().find(|(other, _)| **other == **name);
-            found
-                .is_some_and(|(_, value)| value.unquoted() == *text || *value == Value::infer(text))
+            let mut named = values.iter().filter(|(other, _)| **other == **name);
+            named.any(|(_, value)| value.unquoted() == *text || *value == Value::infer(text))
         })
     }
 

@@ -329,7 +329,7 @@ impl<'a> TimelineBuilder<'a> {
             {
                 *started_at = assumed_start;
             }
-            // A part with only approvals has no attempt that gives its start.
+            // A part with only waits has no attempt that gives its start.
             if row.counts.total() > 0 && row.ended_at.is_some() {
                 row.started_at = row.started_at.or(row.ready_at);
             }
@@ -376,10 +376,10 @@ impl<'a> Level<'a> {
         self.nodes.get_or_init(named).get(name).copied()
     }
 
-    /// The time at which somebody decided an approval step.
+    /// The end of a step that has waited without a process.
     fn decided_at(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
-        let is_approval = matches!(self.section.kind(node), NodeKind::Wait(_));
-        self.ends[node.0 as usize].filter(|_| is_approval).map(|end| end.max(ready))
+        let is_wait = matches!(self.section.kind(node), NodeKind::Wait(_));
+        self.ends[node.0 as usize].filter(|_| is_wait).map(|end| end.max(ready))
     }
 
     /// Records the end of a node, or of a step inside it.
@@ -497,6 +497,7 @@ fn end_time(node: &NodeRecord) -> Option<WallTime> {
     node.deciding_attempt()
         .map(|last| last.started_at.plus(last.duration))
         .or(node.approval.as_ref().map(|decision| decision.decided_at))
+        .or(node.wait_ended_at)
 }
 
 #[cfg(test)]

@@ -21,7 +21,14 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     }
     let history = backend.available_history()?;
     let read = |run: &RunSummary| parameters(backend, &history, run);
-    let mut page = backend.list(query, &|run| query.matches_parameters(&read(run)))?;
+    // A filter can also name a value as a list displays it, such as a file by its name.
+    let matches = |run: &RunSummary| {
+        let mut values = read(run);
+        let displayed = values.iter().map(|(name, value)| (name.clone(), for_display(value)));
+        values.extend(displayed.collect::<Vec<_>>());
+        query.matches_parameters(&values)
+    };
+    let mut page = backend.list(query, &matches)?;
     for run in page.runs.iter().filter(|_| query.include_parameters) {
         let values = read(run).into_iter().take(PARAMETERS_MAX);
         let values = values.map(|(name, value)| (name, for_display(&value)));

@@ -57,6 +57,7 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
         exported: Vec::new(),
         frame_count: 0,
         approval: None,
+        wait_ended_at: None,
     }
 }
 

@@ -228,6 +228,7 @@ impl From<&NodeRecord> for v1::NodeRecord {
                 .collect(),
             frame_count: node.frame_count,
             approval: node.approval.as_deref().map(Into::into),
+            wait_end_time: node.wait_ended_at.map(timestamp),
         }
     }
 }
@@ -255,6 +256,7 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
                 .approval
                 .map(|decision| decision.try_into().map(Box::new))
                 .transpose()?,
+            wait_ended_at: message.wait_end_time.as_ref().map(wall_time),
         })
     }
 }

@@ -203,6 +203,7 @@ pub fn empty_record(path: &str, status: NodeStatus, reason: &str) -> NodeRecord 
         exported: Vec::new(),
         frame_count: 0,
         approval: None,
+        wait_ended_at: None,
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use crate::pipelines::mutexes::HOLDER;
+use crate::support::assertions::assert_success;
 use crate::support::cluster::{Cluster, WAITING_PIPELINE};
 use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
@@ -171,6 +172,8 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     let environment = dev(&["env"]);
     let address = environment.lines().next().and_then(|line| line.split_once('='));
     let (_, address) = address.expect("the first line is the address");
+    let on = ["--on", address, "--token-file", "d/coordinator-1/token"];
+    assert_success(project.dagmar(&[&["run", "--run-id", "first"], &on[..]].concat()));
     for name in ["worker-1", "leader"] {
         dev(&["kill", name]);
     }
@@ -179,8 +182,8 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     });
     dev(&["start", "coordinator-1"]);
     dev(&["start", "worker-1"]);
-    let listed = project.dagmar(&["ls", "--on", address, "--token-file", "d/coordinator-1/token"]);
-    assert!(listed.out.contains("ready-"), "the first run is still there: {listed:?}");
+    let listed = project.dagmar(&[&["ls", "--quiet"], &on[..]].concat());
+    assert_eq!(listed.out, "first\n", "{listed:?}");
     dev(&["stop"]);
     project.wait_until_idle();
 }

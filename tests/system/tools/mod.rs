@@ -1,7 +1,6 @@
 //! The external tools of these tests. A missing tool fails the test with a hint.
 
 pub mod azurite;
-pub mod browser;
 pub mod bucket;
 pub mod hosts;
 pub mod servers;

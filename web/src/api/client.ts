@@ -48,7 +48,10 @@ const unreachable = () =>
   new ApiError({ code: "E0501", reason: "UNREACHABLE", message: "cannot reach the server" });
 
 /** Turns the failure of a network operation into an `ApiError`, unless the caller aborted it. */
-async function overNetwork<T>(operation: Promise<T>, signal?: AbortSignal | null): Promise<T> {
+export async function overNetwork<T>(
+  operation: Promise<T>,
+  signal?: AbortSignal | null,
+): Promise<T> {
   try {
     return await operation;
   } catch {

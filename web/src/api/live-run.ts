@@ -4,10 +4,10 @@ import { createContext } from "preact";
 import { useContext, useEffect, useMemo, useState } from "preact/hooks";
 import { sleep } from "@/lib/async";
 import { usePageVisible } from "@/lib/hooks";
-import { isInterrupted, isLive, type State, stateOf } from "@/lib/states";
+import { isLive, type State, type StepStatus, stepState } from "@/lib/states";
 import { stream } from "./client";
 import { queryClient, useCall } from "./queries";
-import type { NodeStatus, RunSummary, StepKind } from "./schema";
+import type { NodeStatus, RunSummary } from "./schema";
 
 /** The first change is loaded at once, and later ones at most this often. */
 const MIN_REFRESH_MS = 100;
@@ -15,18 +15,11 @@ const MIN_REFRESH_MS = 100;
 const MAX_REFRESH_MS = 1000;
 const RECONNECT_DELAY_MS = 1000;
 
-interface Step {
-  path?: string;
-  status?: NodeStatus;
-  kind?: StepKind;
-  cachedCount?: number;
-}
-
 export interface LiveRun {
   runId: string;
   summary: RunSummary;
   /** The state to display for a step, including changes that no query has loaded yet. */
-  stepState(step: Step): State;
+  stepState(step: StepStatus): State;
 }
 
 export const LiveRunContext = createContext<LiveRun | undefined>(undefined);
@@ -40,7 +33,6 @@ export function useLiveRun(): LiveRun {
 
 type Changes = ReadonlyMap<string, NodeStatus | undefined>;
 const NO_CHANGES: Changes = new Map();
-const TASK_KINDS = ["STEP_KIND_COMMAND", "STEP_KIND_PYTHON", "STEP_KIND_NOTEBOOK"];
 
 /** Follows a run, and returns the value for `LiveRunContext`. */
 export function useFollowedRun(runId: string) {
@@ -70,13 +62,9 @@ export function useFollowedRun(runId: string) {
 
   const run = useMemo((): LiveRun | undefined => {
     if (!summary) return undefined;
-    const stepState = ({ path = "", status, kind, cachedCount }: Step): State => {
-      const state = stateOf(changes.get(path) ?? status);
-      if (state === "running" && isInterrupted(summary)) return "interrupted";
-      const isCached = state === "done" && cachedCount && kind && TASK_KINDS.includes(kind);
-      return isCached ? "cached" : state;
-    };
-    return { runId, summary, stepState };
+    const currentState = (step: StepStatus) =>
+      stepState({ ...step, status: changes.get(step.path ?? "") ?? step.status }, summary);
+    return { runId, summary, stepState: currentState };
   }, [runId, summary, changes]);
   return { progress, run };
 }

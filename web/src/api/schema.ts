@@ -21,6 +21,11 @@ export interface UnaryMethods {
     "RunService/ExplainRun": { request: ExplainRunRequest; response: ExplainRunResponse };
     "RunService/EstimateEndTime": { request: EstimateEndTimeRequest; response: EstimateEndTimeResponse };
     "RunService/GetCaller": { request: GetCallerRequest; response: GetCallerResponse };
+    "DiagramService/GetTimeline": { request: GetTimelineRequest; response: GetTimelineResponse };
+    "DiagramService/GetDiagram": { request: GetDiagramRequest; response: GetDiagramResponse };
+    "StepService/GetStep": { request: GetStepRequest; response: GetStepResponse };
+    "StepService/ListFailures": { request: ListFailuresRequest; response: ListFailuresResponse };
+    "StepService/ListItems": { request: ListItemsRequest; response: ListItemsResponse };
     "PipelineService/DeployPipeline": { request: DeployPipelineRequest; response: DeployPipelineResponse };
     "PipelineService/ListPipelines": { request: ListPipelinesRequest; response: ListPipelinesResponse };
     "PipelineService/GetPipeline": { request: GetPipelineRequest; response: GetPipelineResponse };
@@ -32,20 +37,12 @@ export interface UnaryMethods {
     "PipelineService/CreateBackfill": { request: CreateBackfillRequest; response: CreateBackfillResponse };
     "PipelineService/ListBackfills": { request: ListBackfillsRequest; response: ListBackfillsResponse };
     "PipelineService/UpdateBackfill": { request: UpdateBackfillRequest; response: UpdateBackfillResponse };
-    "WebService/GetSession": { request: GetSessionRequest; response: GetSessionResponse };
-    "WebService/CreateArtifactUrl": { request: CreateArtifactUrlRequest; response: CreateArtifactUrlResponse };
     "OverviewService/ListPipelineOverviews": { request: ListPipelineOverviewsRequest; response: ListPipelineOverviewsResponse };
     "OverviewService/ListAttentionItems": { request: ListAttentionItemsRequest; response: ListAttentionItemsResponse };
-    "DiagramService/GetTimeline": { request: GetTimelineRequest; response: GetTimelineResponse };
-    "DiagramService/GetDiagram": { request: GetDiagramRequest; response: GetDiagramResponse };
-    "StepService/GetStep": { request: GetStepRequest; response: GetStepResponse };
-    "StepService/ListFailures": { request: ListFailuresRequest; response: ListFailuresResponse };
-    "StepService/ListItems": { request: ListItemsRequest; response: ListItemsResponse };
-    "ClusterService/GetStatus": { request: GetStatusRequest; response: GetStatusResponse };
-    "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
-    "ClusterService/TransferLeadership": { request: TransferLeadershipRequest; response: TransferLeadershipResponse };
-    "ClusterService/RemoveCoordinator": { request: RemoveCoordinatorRequest; response: RemoveCoordinatorResponse };
     "WorkerService/GetNextRemoval": { request: GetNextRemovalRequest; response: Removal };
+    "PoolService/SetPool": { request: SetPoolRequest; response: SetPoolResponse };
+    "PoolService/ListPools": { request: ListPoolsRequest; response: ListPoolsResponse };
+    "PoolService/RemovePool": { request: RemovePoolRequest; response: RemovePoolResponse };
     "WorkerAdminService/ListWorkers": { request: ListWorkersRequest; response: ListWorkersResponse };
     "WorkerAdminService/GetQueue": { request: GetQueueRequest; response: GetQueueResponse };
     "WorkerAdminService/DrainWorker": { request: DrainWorkerRequest; response: DrainWorkerResponse };
@@ -62,11 +59,14 @@ export interface UnaryMethods {
     "AccessService/RenewCertificate": { request: RenewCertificateRequest; response: RenewCertificateResponse };
     "AccessService/RemoveMember": { request: RemoveMemberRequest; response: RemoveMemberResponse };
     "AccessService/CreateToken": { request: CreateTokenRequest; response: CreateTokenResponse };
-    "PoolService/SetPool": { request: SetPoolRequest; response: SetPoolResponse };
-    "PoolService/ListPools": { request: ListPoolsRequest; response: ListPoolsResponse };
-    "PoolService/RemovePool": { request: RemovePoolRequest; response: RemovePoolResponse };
+    "ClusterService/GetStatus": { request: GetStatusRequest; response: GetStatusResponse };
+    "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
+    "ClusterService/TransferLeadership": { request: TransferLeadershipRequest; response: TransferLeadershipResponse };
+    "ClusterService/RemoveCoordinator": { request: RemoveCoordinatorRequest; response: RemoveCoordinatorResponse };
     "PeerService/Handshake": { request: HandshakeRequest; response: HandshakeResponse };
     "PeerService/AddLearner": { request: AddLearnerRequest; response: AddLearnerResponse };
+    "WebService/GetSession": { request: GetSessionRequest; response: GetSessionResponse };
+    "WebService/CreateArtifactUrl": { request: CreateArtifactUrlRequest; response: CreateArtifactUrlResponse };
 }
 
 export interface StreamingMethods {
@@ -77,78 +77,55 @@ export interface StreamingMethods {
     "RunService/GetMetrics": { request: GetMetricsRequest; response: GetMetricsResponse };
     "RunService/ListArtifacts": { request: ListArtifactsRequest; response: ListArtifactsResponse };
     "RunService/ReadArtifact": { request: ReadArtifactRequest; response: ReadArtifactResponse };
-    "ClusterService/GetBackup": { request: GetBackupRequest; response: GetBackupResponse };
     "BlobService/GetBlobs": { request: GetBlobsRequest; response: BlobChunk };
+    "ClusterService/GetBackup": { request: GetBackupRequest; response: GetBackupResponse };
 }
 
 export type paths = Record<string, never>;
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
-        /** @enum {string} */
-        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC";
-        /** @enum {string} */
-        Relevance: "RELEVANCE_UNSPECIFIED" | "RELEVANCE_INPUT" | "RELEVANCE_CANDIDATE" | "RELEVANCE_UNRELATED";
-        /** @enum {string} */
-        ArtifactKind: "ARTIFACT_KIND_UNSPECIFIED" | "ARTIFACT_KIND_FILE" | "ARTIFACT_KIND_DIRECTORY" | "ARTIFACT_KIND_LINK" | "ARTIFACT_KIND_OBJECT";
-        /** @enum {string} */
-        LineageItemKind: "LINEAGE_ITEM_KIND_UNSPECIFIED" | "LINEAGE_ITEM_KIND_PROJECT_FILE" | "LINEAGE_ITEM_KIND_EXTERNAL_FILE" | "LINEAGE_ITEM_KIND_ARTIFACT" | "LINEAGE_ITEM_KIND_DATA" | "LINEAGE_ITEM_KIND_VALUE" | "LINEAGE_ITEM_KIND_METRIC" | "LINEAGE_ITEM_KIND_CREDENTIAL_FILE" | "LINEAGE_ITEM_KIND_PACKAGE" | "LINEAGE_ITEM_KIND_SYSTEM" | "LINEAGE_ITEM_KIND_NETWORK";
-        GetRunLogRequest: {
+        AddLearnerRequest: {
+            replicaId?: number;
+        };
+        AddLearnerResponse: Record<string, never>;
+        /** @description A user's decision on an approval step. */
+        ApprovalDecision: {
+            /** @description False if the step was rejected. */
+            approved?: boolean;
+            /** @description The user who decided. */
+            user?: string;
+            comment?: string;
+            /** Format: date-time */
+            decideTime?: string;
+        };
+        /** @description What an approver is asked. */
+        ApprovalPrompt: {
+            /** @description The step's `message`, with its placeholders replaced; may be empty. */
+            message?: string;
+            /** @description The files that the step's `show` matches. At most 20. */
+            artifacts?: components["schemas"]["ShownArtifact"][];
+            /** @description The entries of `show` that match nothing. */
+            missing?: string[];
+            /** @description `show` may match more files than `artifacts` has. */
+            truncated?: boolean;
+        };
+        ApproveStepRequest: {
             runId?: string;
-            /** @description The path of a step, composite or frame; empty for the whole run. */
+            /** @description The path of the step. May be empty if only one step is waiting for approval. */
             path?: string;
-            /** @description Keeps only this attempt of the step at `path`; 0 keeps all. */
-            attempt?: number;
+            /** @description Rejects the step, which makes it fail. */
+            reject?: boolean;
+            /** @description Recorded with the step, after the caller's name. */
+            comment?: string;
+            /** @description The user name of a caller on the coordinator's own machine. Other callers are identified by their credentials. */
+            caller?: string;
         };
-        GetRunLogResponse: {
-            /** @description The next chunk of the document. Concatenate the chunks before parsing. */
-            json?: string;
-        };
-        DiffRunsRequest: {
-            leftRunId?: string;
-            rightRunId?: string;
-            /** @description The maximum length of `steps`: 100 by default, at most 1,000. */
-            maxSteps?: number;
-        };
-        DiffRunsResponse: {
-            /** @description The inputs that differ, sorted by relevance, so that the first cause of the first of `steps` is first. At most 1,000. */
-            causes?: components["schemas"]["Cause"][];
-            /** @description The steps whose results differ, in causal order. Empty if all results are equal. */
-            steps?: components["schemas"]["StepDifference"][];
-            /** @description The number of differing steps omitted from `steps`. Those that differ only in undeclared files are not counted. */
-            omittedStepCount?: number;
-            /** @description The number of causes omitted from `causes`. */
-            omittedCauseCount?: number;
-            /** @description The steps whose causes are only candidates, because a run has no complete trace of them. */
-            untracedSteps?: string[];
-            /** @description The number of traced steps beyond the limit of 50,000, whose undeclared files were not compared. */
-            uncomparedStepCount?: number;
-        };
-        Cause: {
-            kind?: components["schemas"]["CauseKind"];
-            relevance?: components["schemas"]["Relevance"];
-            /** @description What it is, such as the name of a parameter or a package, a path, or a key of a definition. */
-            name?: string;
-            /** @description The path of the step that has this input; empty if it belongs to the whole run. */
-            step?: string;
-            /** @description The description and the two values. Variables, secrets and credential files have no values. */
-            difference?: components["schemas"]["Difference"];
-            /** @description The hunks of a unified diff, for a small text file of which both versions are stored. */
-            textDiff?: string;
-        };
-        StepDifference: {
+        ApproveStepResponse: {
             /** @description The path of the step. */
             path?: string;
-            differences?: components["schemas"]["Difference"][];
         };
-        Difference: {
-            /** @description A human-readable description, such as `parameter region` or `file clean.py`. */
-            subject?: string;
-            /** @description The value in the left run; absent if that run has none. */
-            left?: string;
-            /** @description The value in the right run; absent if that run has none. */
-            right?: string;
-        };
+        /** @description A file, directory or link that a run has stored or received. */
         Artifact: {
             /** @description The path, for display. Control characters and bytes that are not UTF-8 appear as `\xNN`. */
             path?: string;
@@ -171,118 +148,154 @@ export interface components {
             /** @description Set if the content is a part of another blob, instead of the blob `sha256`. */
             pack?: components["schemas"]["PackLocation"];
         };
-        PackLocation: {
-            /** @description The hash of the blob, in hexadecimal. */
-            sha256?: string;
-            /** @description The size of the blob in bytes. */
-            size?: number;
-            /** @description The position of the file's first byte. */
-            offset?: number;
-        };
+        /**
+         * @description What an Artifact is.
+         * @enum {string}
+         */
+        ArtifactKind: "ARTIFACT_KIND_UNSPECIFIED" | "ARTIFACT_KIND_FILE" | "ARTIFACT_KIND_DIRECTORY" | "ARTIFACT_KIND_LINK" | "ARTIFACT_KIND_OBJECT";
+        /** @description A path among the artifacts of a run or a step. These are the files that steps have put, and the files, directories and objects in parameters, below the names of those parameters. */
         ArtifactSelector: {
             runId?: string;
-            /** @description The path of a step, composite or frame; empty for the whole run. */
+            /** @description The path of a step, composite or frame; empty for the whole run. The artifacts of a step that waits for approval are the files that it shows. */
             step?: string;
             /** @description A relative path; empty for everything. */
             path?: string;
             /** @description Replaces `path`, for names that are not UTF-8. */
             rawPath?: string;
         };
-        ListArtifactsRequest: {
-            /** @description Its path may be a glob pattern. */
-            selector?: components["schemas"]["ArtifactSelector"];
-            /** @description Lists all files, links and empty directories, instead of one level. */
-            recursive?: boolean;
+        /** @description Summary of an ended attempt. */
+        AttemptEnd: {
+            /** @description The attempt number, starting at 1. */
+            number?: number;
+            status?: components["schemas"]["AttemptStatus"];
+            /** @description Set if the attempt failed. */
+            exitReason?: components["schemas"]["ExitReason"];
+            /** @example 1.5s */
+            duration?: string;
+            /** @description The line at the end of the attempt's log that best describes its error. */
+            lastLine?: string;
+            /** @description Whether the attempt was a cache hit. */
+            isCached?: boolean;
         };
-        ListArtifactsResponse: {
-            /** @description In the order of their paths. */
-            artifacts?: components["schemas"]["Artifact"][];
-        };
-        GetArtifactRequest: {
-            selector?: components["schemas"]["ArtifactSelector"];
-        };
-        GetArtifactResponse: {
-            artifact?: components["schemas"]["Artifact"];
-        };
-        ReadArtifactRequest: {
-            selector?: components["schemas"]["ArtifactSelector"];
-            /** @description The position of the first byte. */
-            offset?: number;
-            /** @description The maximum number of bytes; absent for the rest of the file. */
-            length?: number;
-        };
-        ReadArtifactResponse: {
-            /** @description The file. Only the first message has it. */
-            artifact?: components["schemas"]["Artifact"];
-            /** @description The next chunk of its content. */
-            data?: string;
-        };
-        GetLineageRequest: {
-            /** @description The SHA-256 of a file or directory, or a prefix of at least 6 hexadecimal digits. It may be empty if `forward` and `path` are set. */
-            sha256Prefix?: string;
-            /** @description `next_page_token` of the previous response, to search older runs. */
-            pageToken?: string;
-            /** @description Finds the steps that used the content, instead of those that it came from. */
-            forward?: boolean;
-            /** @description With `forward`: the path of the file, relative in the project and absolute outside, to find the runs that read other versions of it. */
-            path?: string;
-            /** @description Without `forward`: the run whose copy of the content is traced. By default it is the newest run that produced it. */
-            runId?: string;
-        };
-        GetLineageResponse: {
-            /** @description At most 1,000, starting at the content. Backward, a step is listed before those that produced its inputs. Forward, it is listed after them. */
-            steps?: components["schemas"]["LineageStep"][];
-            /** @description Set if there are older runs, which were not searched. */
-            nextPageToken?: string;
-            /** @description The search reached a limit, so steps may be missing. */
-            truncated?: boolean;
-            /** @description The file or directory, where it was first found. Absent if no run has it. */
-            artifact?: components["schemas"]["Artifact"];
-            /** @description Backward: the steps of other runs that produced the same content, as `RUN/STEP`. At most 1,000. */
-            otherProducers?: string[];
-            /** @description Forward: for each run and each other version of `path`, the first step that read it. */
-            otherVersions?: components["schemas"]["FileVersion"][];
-            /** @description Forward: the runs that had the file in their project, and steps that are not traced. */
-            untracedRuns?: string[];
-        };
-        LineageStep: {
-            runId?: string;
-            /** @description The path of the step. Empty for the input parameters of the run. */
-            step?: string;
-            /** @description Backward: all inputs. Forward: those that come from the file. */
-            inputs?: components["schemas"]["LineageItem"][];
-            /** @description Backward: the outputs that lead to the file. Forward: all outputs. */
-            outputs?: components["schemas"]["LineageItem"][];
-            /** @description The number of inputs and outputs that are not listed. */
-            omittedItemCount?: number;
-            /** @description Without a trace, only parameters and artifacts are known. */
-            traced?: boolean;
-            /** @description For a cache hit, the step that computed the result, as `RUN/STEP`. */
-            cachedFrom?: string;
-            /** @description The hash of the code snapshot, in hexadecimal; empty if there is none. */
-            snapshot?: string;
-            /** @description The git commit; empty if there is none. */
-            commit?: string;
-            /** @description The code differed from the commit. */
-            uncommittedChanges?: boolean;
-        };
-        LineageItem: {
-            kind?: components["schemas"]["LineageItemKind"];
-            /** @description A path, or the name of a parameter or a package. */
-            name?: string;
-            /** @description Set for a file or a directory. */
-            artifact?: components["schemas"]["Artifact"];
-            /** @description The JSON of a value, truncated to 200 characters, the version of a package, or a count of files. */
-            value?: string;
-            /** @description The steps that produced an input, as `RUN/STEP`, at most 10. Empty for a raw input. */
-            producers?: string[];
-        };
-        FileVersion: {
-            runId?: string;
+        /** @description The metrics of one attempt. */
+        AttemptMetrics: {
             /** @description The path of the step. */
             step?: string;
-            /** @description The hash of the content that it read, in hexadecimal. */
-            sha256?: string;
+            /** @description 0 for a result that was taken from another run. */
+            attempt?: number;
+            status?: components["schemas"]["AttemptStatus"];
+            /** @description The values in the step's `with` and the items of the maps around it, each as JSON. Files appear as their names, and Python objects and large values as descriptions. */
+            argumentsJson?: {
+                [key: string]: string;
+            };
+            /** @description Sorted by name. */
+            metrics?: components["schemas"]["Metric"][];
+            /** @description If true, this has only the first points, and the next element continues the same attempt. That never happens with `max_points`. */
+            hasMore?: boolean;
+            /** @description Why the attempt's log could not be read, so that values may be missing. */
+            error?: string;
+        };
+        /** @description One execution of a task. */
+        AttemptRecord: {
+            /** @description The attempt number, starting at 1. */
+            number?: number;
+            status?: components["schemas"]["AttemptStatus"];
+            /** @description Set if the attempt failed. */
+            exitReason?: components["schemas"]["ExitReason"];
+            /** Format: date-time */
+            startTime?: string;
+            /** @example 1.5s */
+            duration?: string;
+            /** @description The name of the worker that ran the attempt. */
+            worker?: string;
+            /** @description Where the attempt's log is stored. Read it with ReadLogs. */
+            log?: components["schemas"]["LogRange"];
+            /** @description The last lines of the log of a failed attempt. */
+            lastLines?: string;
+            /** @description Parameters that differ from those at the start of the run. */
+            parameters?: components["schemas"]["NamedValue"][];
+            /** @description The index of the Raft log entry that assigned the attempt to its worker. */
+            grantIndex?: number;
+            /** @description The index of the Raft log entry that recorded the outcome. */
+            recordIndex?: number;
+        };
+        /**
+         * @description Status of an attempt.
+         * @enum {string}
+         */
+        AttemptStatus: "ATTEMPT_STATUS_UNSPECIFIED" | "ATTEMPT_STATUS_RUNNING" | "ATTEMPT_STATUS_SUCCEEDED" | "ATTEMPT_STATUS_FAILED" | "ATTEMPT_STATUS_CANCELLED" | "ATTEMPT_STATUS_LOST" | "ATTEMPT_STATUS_UNKNOWN";
+        /** @description Something that does not resolve itself. */
+        AttentionItem: {
+            kind?: components["schemas"]["AttentionKind"];
+            pipeline?: string;
+            /** @description Absent if the item is about a pipeline. */
+            run?: components["schemas"]["RunSummary"];
+            /** @description The path of the step that waits or has failed; may be empty. */
+            step?: string;
+            /** @description The question of an approval, the error line of a failure, or another one-line description. */
+            message?: string;
+            /**
+             * Format: date-time
+             * @description Since when it has needed attention; absent if unknown.
+             */
+            time?: string;
+        };
+        /** @enum {string} */
+        AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED";
+        /** @description Runs for a range of partitions, which the coordinator starts a few at a time. */
+        Backfill: {
+            /** @description Unique in the cluster. */
+            id?: number;
+            /** @description The name of the pipeline. */
+            pipeline?: string;
+            /** @description The key of the first partition. */
+            first?: string;
+            /** @description The key of the last partition. */
+            last?: string;
+            state?: components["schemas"]["BackfillState"];
+            filter?: components["schemas"]["BackfillFilter"];
+            /** @description The steps that it retries; empty for whole runs. */
+            steps?: string[];
+            /** @description The most runs at once. */
+            maxRuns?: number;
+            /** @description The number of partitions in the range. */
+            total?: number;
+            /** @description The number of its runs that have not ended. */
+            running?: number;
+            succeeded?: number;
+            /** @description Partitions whose runs have failed, were cancelled or could not start. */
+            failed?: number;
+            /** @description Partitions that the filter has left out. */
+            skipped?: number;
+            /** @description The user who created it. */
+            author?: string;
+            /** Format: date-time */
+            createTime?: string;
+        };
+        /**
+         * @description Which partitions of its range a backfill runs.
+         * @enum {string}
+         */
+        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED";
+        /** @enum {string} */
+        BackfillState: "BACKFILL_STATE_UNSPECIFIED" | "BACKFILL_STATE_RUNNING" | "BACKFILL_STATE_PAUSED" | "BACKFILL_STATE_CANCELLED" | "BACKFILL_STATE_FINISHED";
+        /** @description A part of a blob. The chunks of one blob are consecutive. */
+        BlobChunk: {
+            /** @description The SHA-256 of the whole blob. */
+            digest?: string;
+            data?: string;
+            /** @description True for the last chunk of the blob. */
+            isLast?: boolean;
+        };
+        /** @description Whether a step's result came from the cache. */
+        CacheLookup: {
+            isHit?: boolean;
+            /** @description For a hit: the run that computed the result. */
+            runId?: string;
+            /** @description For a hit: the path of the step that computed the result. */
+            step?: string;
+            /** @description For a miss: why no earlier result applied, and why this one was not stored, one line each. */
+            reasons?: string[];
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -294,287 +307,42 @@ export interface components {
             skipFinalizers?: boolean;
         };
         CancelRunResponse: Record<string, never>;
-        PauseRunRequest: {
-            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
-            requestId?: string;
-            runId?: string;
-            /** @description Resumes the run instead of pausing it. */
-            resume?: boolean;
-            /** @description The user who pauses it, for the run log. */
-            user?: string;
-        };
-        PauseRunResponse: Record<string, never>;
-        ApproveStepRequest: {
-            runId?: string;
-            /** @description The path of the step. May be empty if only one step is waiting for approval. */
-            path?: string;
-            /** @description Rejects the step, which makes it fail. */
-            reject?: boolean;
-            /** @description Recorded with the step, after the caller's name. */
-            comment?: string;
-            /** @description The user name of a caller on the coordinator's own machine. Other callers are identified by their credentials. */
-            caller?: string;
-        };
-        ApproveStepResponse: {
-            /** @description The path of the step. */
-            path?: string;
-        };
-        GetCallerRequest: Record<string, never>;
-        GetCallerResponse: {
-            /** @description The caller's role, such as `viewer`. Empty for the local user, who has all permissions. */
-            role?: string;
-            /** @description True if the server is a coordinator, false if it is `dagmar ui`. */
-            isCoordinator?: boolean;
-            /** @description The name that is recorded as the submitter of the caller's runs. */
+        /** @description An input that differs between two runs, or another reason why their results can differ. */
+        Cause: {
+            kind?: components["schemas"]["CauseKind"];
+            relevance?: components["schemas"]["Relevance"];
+            /** @description What it is, such as the name of a parameter or a package, a path, or a key of a definition. */
             name?: string;
-        };
-        ExplainRunRequest: {
-            runId?: string;
-            /** @description The path of a step. If empty, explains the run and everything that delays it. */
-            path?: string;
-        };
-        ExplainRunResponse: {
-            explanations?: components["schemas"]["Explanation"][];
-        };
-        Explanation: {
-            /** @description The path of the step; empty if the explanation is about the whole run. */
-            path?: string;
-            /** @description A one-line explanation. Human-readable, not for parsing. */
-            message?: string;
-            /** @description Supporting lines, such as why each worker cannot run the step. */
-            details?: string[];
-            /** @description The step is waiting for approval. */
-            awaitingApproval?: boolean;
-            /** @description Present with `awaiting_approval`. */
-            approval?: components["schemas"]["ApprovalPrompt"];
-        };
-        ApprovalPrompt: {
-            /** @description The step's `message`, with its placeholders replaced; may be empty. */
-            message?: string;
-            /** @description The files that the step's `show` matches. At most 20. */
-            artifacts?: components["schemas"]["ShownArtifact"][];
-            /** @description The entries of `show` that match nothing. */
-            missing?: string[];
-        };
-        ShownArtifact: {
-            /** @description Selects the version of the file that the step sees. */
-            selector?: components["schemas"]["ArtifactSelector"];
-            artifact?: components["schemas"]["Artifact"];
-        };
-        /** @enum {string} */
-        TriggerKind: "TRIGGER_KIND_UNSPECIFIED" | "TRIGGER_KIND_MANUAL" | "TRIGGER_KIND_SCHEDULE" | "TRIGGER_KIND_SUCCESS" | "TRIGGER_KIND_OBJECT" | "TRIGGER_KIND_BACKFILL" | "TRIGGER_KIND_PARENT";
-        RunContext: {
-            /** @description The caller that submitted this generation of the run. Set by the coordinator; a value from the client is ignored. */
-            submitter?: components["schemas"]["Submitter"];
-            /** @description The client program and its version. */
-            client?: string;
-            /** @description The host name that the client reports. */
-            clientHost?: string;
-            /** @description Identifies the client's project: its git remote, or else its host and directory. */
-            project?: string;
-            /** @description The canonical path of the client's project. */
-            projectDirectory?: string;
-            /** @description Set by the coordinator: the submitter of the first generation of a retried run. */
-            firstSubmitter?: components["schemas"]["Submitter"];
-            /** @description Set by the coordinator for a run of a deployed pipeline. */
-            deployment?: components["schemas"]["RunDeployment"];
-            /** @description The period that the run is for, if its pipeline has partitions. */
-            partition?: components["schemas"]["Partition"];
-            /** @description The time for which a schedule has started the run, however late it did. */
-            scheduledTime?: string;
-            pipelineName?: string;
-            /** @description The path of the pipeline file. */
-            pipelineFile?: string;
-            /** @description The hash of `pipeline_file`; absent if the pipeline was not read from a file. */
-            pipelineDigest?: components["schemas"]["Digest"];
-            /** @description Present if `pipeline_file` is a Python program from which a client can load the pipeline again. */
-            pythonPipeline?: components["schemas"]["PythonPipeline"];
-            /** @description The hashes of the included pipeline files, by path. */
-            nestedFiles?: {
-                [key: string]: components["schemas"]["Digest"];
-            };
-            /** @description The path of the parameters file, if one was used. */
-            parametersFile?: string;
-            /** @description The path of the configuration file, if one was used. */
-            configurationFile?: string;
-            /** @description The parameters that the user set explicitly. They override the defaults of a changed pipeline. */
-            explicitParameters?: string[];
-            /** @description The paths within the project from which `file` and `dir` parameters were read, by parameter. Code snapshots leave them out. */
-            dataPaths?: {
-                [key: string]: string;
-            };
-            /** @description The `--jobs` limit of a local run. */
-            jobs?: number;
-            /** @description How steps are executed. */
-            executor?: components["schemas"]["ExecutorConfig"];
-            /** @description Where the run log is copied when the run ends. */
-            runLogStore?: components["schemas"]["StoreConfig"];
-            /** @description Where artifacts are copied when the run ends. */
-            catalog?: components["schemas"]["StoreConfig"];
-            /** @description Where secrets are looked up. */
-            secrets?: components["schemas"]["SecretsConfig"];
-            /** @description The experiment tracker that records the run. */
-            tracker?: components["schemas"]["TrackerConfig"];
-            /** @description Where notifications about the run are sent. */
-            notifier?: components["schemas"]["NotifierConfig"];
-            /** @description The tree of the project's files (see BlobService). Each step runs in a copy of them. Without it, steps run in the project directory. */
-            codeSnapshot?: components["schemas"]["Digest"];
-            /** @description The commits from which the snapshots were taken, oldest first. Each names its snapshot. */
-            codeIdentities?: components["schemas"]["CodeIdentity"][];
-            /** @description Snapshots that a retry or a resume has replaced, oldest first. */
-            replacedSnapshots?: components["schemas"]["ReplacedSnapshot"][];
-            /** @description Steps that run in a snapshot other than `code_snapshot`, by dot path. */
-            stepSnapshots?: {
-                [key: string]: components["schemas"]["Digest"];
-            };
-            /** @description The project at the submission of a run whose steps run in place. Large files have only a hash. */
-            inPlaceSnapshot?: components["schemas"]["Digest"];
-            /** @description The time just before the files of `in_place_snapshot` were listed. */
-            snapshotTime?: string;
-            /** @description The files that `in_place_snapshot` lacks, each with the reason, or why there is no snapshot. For display. */
-            snapshotGaps?: string[];
-            /** @description Present if steps run in place, but in a directory that is made for this run. */
-            freshDirectory?: components["schemas"]["FreshDirectory"];
-            /** @description Present if the run repeats an earlier one, in order to compare the results. */
-            reproduction?: components["schemas"]["Reproduction"];
-            /** @description Set by the coordinator: the dot paths of the steps that this generation was told to run again. */
-            rerunSteps?: string[];
-            /** @description The container images that the client had, by name. */
-            clientImages?: {
-                [key: string]: components["schemas"]["ImageDigests"];
-            };
-            /** @description Whether the run was started with `--trace`, which then also applies to its retries. */
-            isTraced?: boolean;
-            /** @description The run whose results were reused (`--use-cached`). */
-            originalRunId?: string;
-            /** @description When the first generation of a retried run was submitted. */
-            firstSubmitTime?: string;
-            /** @description When the pipeline was exported to another engine, whose processes each submit part of the run. */
-            exportTime?: string;
-            /** @description Present if the run was transferred from a local directory. */
-            transfer?: components["schemas"]["RunTransfer"];
-            /** @description Present if the run is one failure handler or finalizer of another run. */
-            precedingSteps?: components["schemas"]["PrecedingSteps"];
-        };
-        RunDeployment: {
-            /** @description The name of the pipeline. */
-            pipeline?: string;
-            /** @description The version that this generation of the run uses. */
-            version?: number;
-            trigger?: components["schemas"]["TriggerKind"];
-            /** @description The runs of other pipelines whose success was a condition. */
-            upstreamRuns?: string[];
-            /** @description The URL of the new object that was a condition. */
-            object?: string;
-            /** @description The backfill that has started this generation. */
-            backfill?: number;
-            /** @description The parameters as the request that started the run gave them. */
-            arguments?: {
-                [key: string]: string;
-            };
-            /** @description The idempotency key of the request. */
-            idempotencyKey?: string;
-            /** @description Internal: the due run that this generation fulfils. */
-            ticket?: number;
-            /** @description The step of `type: run` that has started the run. */
-            parent?: components["schemas"]["ParentRun"];
-        };
-        ParentRun: {
-            /** @description The run to which the step belongs. */
-            runId?: string;
-            /** @description The dot path of the step. */
+            /** @description The path of the step that has this input; empty if it belongs to the whole run. */
             step?: string;
-            /** @description The number of runs above the child; at least 1. */
-            depth?: number;
-            /** @description Internal: the number of the parent in the coordinator's state. */
-            runNumber?: number;
-            /** @description Internal: the row of the step. */
-            row?: number;
-            /** @description Internal: the request of the step that the child fulfils. */
-            ticket?: number;
+            /** @description The description and the two values. Variables, secrets and credential files have no values. */
+            difference?: components["schemas"]["Difference"];
+            /** @description The hunks of a unified diff, for a small text file of which both versions are stored. */
+            textDiff?: string;
         };
-        Partition: {
-            /** @description The value of its parameter, such as `2026-12-01`. */
-            key?: string;
-            /** @description The number of periods since 1970. */
-            number?: number;
-            startTime?: string;
-            /** @description The start of the next partition. */
-            endTime?: string;
+        /**
+         * @description What a Cause is.
+         * @enum {string}
+         */
+        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC";
+        /** @description Changes were dropped because the client read too slowly. */
+        ChangesMissed: {
+            /** @description The number of dropped changes. */
+            count?: number;
         };
-        PythonPipeline: {
-            /** @description Its name in the program. Before the program is loaded, it is empty for the main pipeline. */
-            name?: string;
-            /** @description The name of the program's module; empty if no step calls one of its functions. */
-            module?: string;
-            /** @description The `DAGMAR_PYTHONPATH` of the steps; absent until the pipeline is compiled. */
-            searchPath?: string;
+        /** @description The files that a step has saved for its next attempt. */
+        Checkpoint: {
+            /** @description Required. The key by which a worker looks up the checkpoint. */
+            key?: components["schemas"]["Digest"];
+            /** @description Required. The tree of its files. */
+            tree?: components["schemas"]["Digest"];
         };
-        Submitter: {
-            /** @description The name in the caller's certificate, or the operating system user of a local caller. */
-            name?: string;
-            /** @description The role in the certificate; empty for a local caller. */
-            role?: string;
-        };
-        Digest: {
-            /** @description 32 bytes. */
-            sha256?: string;
-        };
-        ExecutorConfig: {
-            /** @description The configured type, such as `local`. */
-            kind?: string;
-            /** @description The `enable_parallel` setting, if the configuration has one. */
-            enableParallel?: boolean;
-            /** @description The default image of steps that run in local containers. */
-            dockerImage?: string;
-            /** @description The steps that a `mocked` executor runs. */
-            patchedSteps?: string[];
-            /** @description The image of Argo pods. */
-            podImage?: string;
-            /** @description The ECS task definition of Step Functions. */
-            taskDefinition?: string;
-            /** @description The configuration of an `exec:NAME` plugin, as JSON. */
-            pluginConfigJson?: string;
-        };
-        StoreConfig: {
-            /** @description The configured type, such as `file-system`. */
-            kind?: string;
-            /** @description The directory or bucket URL that gets a copy when the run ends. */
-            location?: string;
-            /** @description The database or plugin that gets a copy when the run ends. */
-            target?: components["schemas"]["ServiceTarget"];
-        };
-        SecretsConfig: {
-            /** @description The configured type, such as `dotenv`. */
-            kind?: string;
-            /** @description Where the provider reads secrets, such as the path of a dotenv file. */
-            location?: string;
-        };
-        TrackerConfig: {
-            /** @description Required. The tracking server. */
-            target?: components["schemas"]["ServiceTarget"];
-            /** @description Enables MLflow autologging. */
-            autolog?: boolean;
-            /** @description The MLflow run that the client has created. */
-            mlflowRunId?: string;
-        };
-        NotifierConfig: {
-            /** @description Required. The webhook or plugin to notify. */
-            target?: components["schemas"]["ServiceTarget"];
-            /** @description Sends no notification when the run succeeds. */
-            failuresOnly?: boolean;
-        };
-        ServiceTarget: {
-            /** @description The name of a service that the operator has defined. */
-            name?: string;
-            url?: string;
-            /** @description The environment variable that holds the URL. */
-            urlVariable?: string;
-            /** @description `exec:NAME`, followed by its settings as a JSON object if it has any. */
-            plugin?: string;
-        };
+        /** @description The version of the code that steps ran. */
         CodeIdentity: {
-            /** @description It applies to the attempts with its snapshot that ended after this time. */
+            /**
+             * Format: date-time
+             * @description It applies to the attempts with its snapshot that ended after this time.
+             */
             since?: string;
             /** @description The commit; empty if there is none. */
             identifier?: string;
@@ -591,707 +359,265 @@ export interface components {
             /** @description True if it records a change of the working tree after the snapshot. */
             isChange?: boolean;
         };
-        ReplacedSnapshot: {
-            /** @description Required. Attempts that started up to this time ran in the snapshot. */
-            until?: string;
-            /** @description The tree of the snapshot; absent if the project was not recorded. */
-            snapshot?: components["schemas"]["Digest"];
-            /** @description The files of the next snapshot that were last changed while an attempt was running. */
-            writtenPaths?: string[];
-            /** @description False if steps may also have written any other file in which the next snapshot differs. */
-            hasAllWrites?: boolean;
+        CollectGarbageRequest: {
+            /**
+             * @description Required. Blobs that were stored or used within this time are kept.
+             * @example 1.5s
+             */
+            gracePeriod?: string;
+            /** @description Counts the blobs without deleting them. */
+            dryRun?: boolean;
         };
-        FreshDirectory: {
-            /** @description A tree. Files of which it has only the hash are copied from the working tree. */
-            files?: components["schemas"]["Digest"];
-            /** @description The targets of symbolic links that leave the project, by path. */
-            links?: {
-                [key: string]: string;
-            };
-            /** @description Credential files and directories. They are never stored, so they are copied from the working tree if it has them. */
-            credentialPaths?: string[];
-            /** @description The directory has the path of the working tree below a root of its own. This tree has stored inputs from outside the project, relative to that root. */
-            outsideFiles?: components["schemas"]["Digest"];
-            /** @description Paths below that root that are links to the same paths below `/`. */
-            outsideLinks?: string[];
+        CollectGarbageResponse: {
+            /** @description The number of blobs that were deleted, or would be in a dry run. */
+            blobCount?: number;
+            /** @description The total size of those blobs. */
+            sizeBytes?: number;
+            /**
+             * @description Added to the grace period, because a shared store does not record every use of a blob.
+             * @example 1.5s
+             */
+            addedGracePeriod?: string;
         };
-        Reproduction: {
-            originalRunId?: string;
-            /** @description Required. The blob with the results that steps return instead of running. */
-            recordedResults?: components["schemas"]["Digest"];
-            /** @description The run has newer code, and only affected steps with `cache: true` run. */
-            withChanges?: boolean;
-            /** @description Steps with `idempotent: false` run, too. */
-            runNonIdempotent?: boolean;
-            /** @description The dot paths of the steps that were marked as succeeded, and return their recorded results. */
-            markedSteps?: string[];
+        /** @description A member of the cluster's Raft group. */
+        Coordinator: {
+            /** @description The coordinator's unique id in the cluster. */
+            replicaId?: number;
+            /** @description The address for clients and workers; empty if unknown. */
+            address?: string;
+            isLeader?: boolean;
+            /** @description Whether the coordinator votes in elections. A new member becomes a voter once it has caught up. */
+            isVoter?: boolean;
+            /** @description Whether the responding coordinator can reach this one. */
+            isReachable?: boolean;
+            /** @description The address for other coordinators, as in `--members`. */
+            peerAddress?: string;
+            /** @description Why the coordinator cannot use the shared store; empty if it can. */
+            storeError?: string;
         };
-        ImageDigests: {
-            digests?: string[];
+        CreateArtifactUrlRequest: {
+            selector?: components["schemas"]["ArtifactSelector"];
+            /** @description Lets a browser display images, SVG and HTML in a sandbox. By default it saves the file. */
+            inline?: boolean;
         };
-        RunTransfer: {
-            /** @description The checkpoints of the run's steps. The coordinator stores them separately and removes them from the context. */
-            checkpoints?: components["schemas"]["Checkpoint"][];
-        };
-        Checkpoint: {
-            /** @description Required. The key by which a worker looks up the checkpoint. */
-            key?: components["schemas"]["Digest"];
-            /** @description Required. The tree of its files. */
-            tree?: components["schemas"]["Digest"];
-        };
-        PrecedingSteps: {
-            /** @description `succeeded`, `failed` or `cancelled`. */
-            state?: string;
-            /** @description The first failures, as a JSON list of objects. */
-            failuresJson?: string;
-        };
-        /** @enum {string} */
-        PartitionPeriod: "PARTITION_PERIOD_UNSPECIFIED" | "PARTITION_PERIOD_HOUR" | "PARTITION_PERIOD_DAY" | "PARTITION_PERIOD_WEEK" | "PARTITION_PERIOD_MONTH";
-        /** @enum {string} */
-        AlertEvent: "ALERT_EVENT_UNSPECIFIED" | "ALERT_EVENT_FAILURE" | "ALERT_EVENT_RECOVERY" | "ALERT_EVENT_LATE" | "ALERT_EVENT_MISSED" | "ALERT_EVENT_APPROVAL" | "ALERT_EVENT_SUCCESS";
-        /** @enum {string} */
-        FinalizerKind: "FINALIZER_KIND_UNSPECIFIED" | "FINALIZER_KIND_ON_FAILURE" | "FINALIZER_KIND_ALWAYS";
-        /** @enum {string} */
-        NodeKind: "NODE_KIND_UNSPECIFIED" | "NODE_KIND_TASK" | "NODE_KIND_COMPOSITE" | "NODE_KIND_STUB" | "NODE_KIND_SUCCESS" | "NODE_KIND_FAIL" | "NODE_KIND_WAIT";
-        /** @enum {string} */
-        EdgeKind: "EDGE_KIND_UNSPECIFIED" | "EDGE_KIND_NEXT" | "EDGE_KIND_ON_FAILURE" | "EDGE_KIND_NEEDS" | "EDGE_KIND_STATE";
-        /** @enum {string} */
-        ReplayMode: "REPLAY_MODE_UNSPECIFIED" | "REPLAY_MODE_REQUIRED" | "REPLAY_MODE_OPTIONAL" | "REPLAY_MODE_IF_UNAFFECTED";
-        /** @enum {string} */
-        ReturnKind: "RETURN_KIND_UNSPECIFIED" | "RETURN_KIND_VALUE" | "RETURN_KIND_OBJECT" | "RETURN_KIND_METRIC" | "RETURN_KIND_JSON";
-        /** @enum {string} */
-        Shell: "SHELL_UNSPECIFIED" | "SHELL_SH" | "SHELL_BASH" | "SHELL_SH_NO_ERREXIT" | "SHELL_CUSTOM";
-        /** @enum {string} */
-        ParameterKind: "PARAMETER_KIND_UNSPECIFIED" | "PARAMETER_KIND_ANY" | "PARAMETER_KIND_BOOLEAN" | "PARAMETER_KIND_INTEGER" | "PARAMETER_KIND_NUMBER" | "PARAMETER_KIND_STRING" | "PARAMETER_KIND_LIST" | "PARAMETER_KIND_OBJECT" | "PARAMETER_KIND_FILE" | "PARAMETER_KIND_DIR" | "PARAMETER_KIND_DATE" | "PARAMETER_KIND_DATETIME";
-        Graph: {
-            /** @description Always 1. A change that older readers must not ignore takes the next number. */
-            version?: number;
-            name?: string;
-            description?: string;
-            /** @description The parameters that the pipeline declares. */
-            parameters?: components["schemas"]["Parameter"][];
-            tasks?: components["schemas"]["Task"][];
-            composites?: components["schemas"]["Composite"][];
-            /** @description The first section is the root. Every other one comes after the section that contains it. */
-            sections?: components["schemas"]["Section"][];
-            /** @description Time limit of the whole run. */
-            timeLimitMicros?: number;
-            /** @description Sections that stop at their first unhandled failure, in order. */
-            failFast?: number[];
-            /** @description Sorted by section and node, at most one per node. */
-            conditions?: components["schemas"]["Condition"][];
-            /** @description The definition of each node that waits without a process. */
-            waits?: components["schemas"]["WaitStep"][];
-            /** @description Sorted by section and node, at most one per node. */
-            stepDescriptions?: components["schemas"]["StepDescription"][];
-            /** @description What the pipeline returns, as JSON. It may contain expressions of the run's final parameters. Empty if the pipeline returns nothing. */
-            resultJson?: string;
-            /** @description Absent if the pipeline has none of these settings. */
-            settings?: components["schemas"]["PipelineSettings"];
-        };
-        PipelineSettings: {
-            partition?: components["schemas"]["Partitioning"];
-            schedule?: components["schemas"]["ScheduleTrigger"];
-            /** @description The pipelines whose success starts a run. Sorted, without duplicates. */
-            success?: string[];
-            objects?: components["schemas"]["ObjectTrigger"];
-            /** @description The most runs of the deployed pipeline that are active at once. */
-            maxRuns?: number;
-            /** @description How long after its scheduled time, or else its start, an unfinished run is late. */
-            deadlineMicros?: number;
-            notify?: components["schemas"]["AlertRule"][];
-        };
-        Partitioning: {
-            /** @description The parameter that holds the key of the partition. */
-            name?: string;
-            period?: components["schemas"]["PartitionPeriod"];
-            /** @description The first partition, as the number of periods since 1970. */
-            first?: number;
-            /** @description An IANA time zone. */
-            timeZone?: string;
-        };
-        ScheduleTrigger: {
-            /** @description Five fields. */
-            cron?: string;
-            /** @description An IANA time zone. Defaults to that of the partition, or on a cluster to UTC. */
-            timeZone?: string;
-            /** @description Missed times within this window get their runs. */
-            catchUpMicros?: number;
-        };
-        ObjectTrigger: {
-            /** @description The prefix. It may contain `${name}` of the partition once. */
+        CreateArtifactUrlResponse: {
+            /** @description Relative to the server's root, without a leading slash. */
             url?: string;
-            pollIntervalMicros?: number;
+            /** Format: date-time */
+            expireTime?: string;
         };
-        AlertRule: {
-            /** @description Sorted, without duplicates. */
-            events?: components["schemas"]["AlertEvent"][];
-            /** @description The name of a notifier that the operator has defined. */
-            notifier?: string;
-        };
-        StepDescription: {
-            section?: number;
-            node?: number;
-            /** @description Between 1 and 1,024 bytes. */
-            text?: string;
-        };
-        Condition: {
-            /** @description The index of the section in `Graph.sections`. */
-            section?: number;
-            /** @description The index of the node in its section. */
-            node?: number;
-            /** @description A CEL expression. If absent, the node is disabled. */
-            when?: string;
-            /** @description The steps of the section whose states the expression references. */
-            referencedSteps?: number[];
-            finalizer?: components["schemas"]["FinalizerKind"];
-            /** @description A finalizer that waits for all steps of its section that are not finalizers. */
-            endsSection?: boolean;
-        };
-        Section: {
-            /** @description The names of all nodes, concatenated. */
-            names?: string;
-            /** @description Length of each node's name in `names`. */
-            nameLengths?: number[];
-            /** @description One NodeKind per node. */
-            kinds?: string;
-            /** @description For each task, composite and wait node, in order: its index in the graph's table. */
-            references?: number[];
-            /** @description 1 if the node is the head of a chain, else 0. */
-            heads?: string;
-            /** @description Number of outgoing edges of each node. */
-            edgeCounts?: number[];
-            /** @description The index of each edge's target node. */
-            targets?: number[];
-            /** @description One EdgeKind per edge. */
-            edgeKinds?: string;
-        };
-        Task: {
-            /** @description A program and its arguments, run without a shell. */
-            argv?: components["schemas"]["Argv"];
-            script?: components["schemas"]["Script"];
-            /** @description Completed by the worker itself. For benchmarks only. */
-            noop?: components["schemas"]["Noop"];
-            python?: components["schemas"]["PythonFunction"];
-            notebook?: components["schemas"]["Notebook"];
-            /** @description The maximum number of attempts, including the first. At least 1. */
-            maxAttempts?: number;
-            /** @description The delay between attempts. */
-            backoff?: components["schemas"]["Backoff"];
-            /** @description The timeout of each attempt. */
-            timeLimitMicros?: number;
-            resources?: components["schemas"]["Resources"];
-            /** @description No two processes of this task may run at once. */
-            exclusive?: boolean;
-            /** @description `idempotent: false`: the task is never started twice. */
-            atMostOnce?: boolean;
-            /** @description A lock that only one attempt holds at a time, across all runs. Requires `exclusive`. */
-            mutex?: string;
-            /** @description The pool in which each attempt holds a slot. Cannot be combined with `mutex`. */
-            pool?: string;
-            /** @description Environment variables. Sorted by name, without duplicates. Values can contain `${name}`. */
-            env?: components["schemas"]["Variable"][];
-            /** @description Relative to the working directory of the worker. */
-            workingDir?: string;
-            /** @description Absent if the task neither gets nor puts files. */
-            catalog?: components["schemas"]["Catalog"];
-            /** @description The task's declared outputs, in the order in which a function returns them. */
-            returns?: components["schemas"]["Return"][];
-            /** @description Labels that the worker must have. Sorted by name, without duplicates. */
-            requires?: components["schemas"]["Variable"][];
-            /** @description Tasks with a higher priority are scheduled first. */
-            priority?: number;
-            secrets?: components["schemas"]["Secrets"];
-            /** @description The exit codes that are retried, sorted. If empty, every failure is retried. */
-            retryOn?: string;
-            /** @description The container image. If empty, the process runs directly on the worker. */
-            container?: string;
-            /** @description The environment of a Python function. If absent, an existing interpreter is used. */
-            pythonEnvironment?: components["schemas"]["PythonEnvironment"];
-            /** @description If present, the task reuses an earlier result whose inputs have not changed. */
-            cache?: components["schemas"]["CachePolicy"];
-            /** @description Names of values and patterns of files that differ between runs, such as timestamps. */
-            varies?: string[];
-            /** @description Patterns of files that are checkpointed for the next attempt. */
-            keep?: string[];
-            /** @description Records which files the task reads and writes. `cache` implies it. */
-            trace?: boolean;
-            /** @description The executor plugin, formatted like `Secrets.plugin`. If absent, the task runs as a process or a container. */
-            executor?: string;
-            /** @description `with`: the only parameters that the task sees. If absent, it sees all. */
-            arguments?: components["schemas"]["Arguments"];
-            /** @description If present, the task returns the result that it had in an earlier run instead of running. */
-            replay?: components["schemas"]["Replay"];
-            /** @description If present, the task runs repeatedly until it succeeds. */
-            poll?: components["schemas"]["PollPolicy"];
-        };
-        Replay: {
-            /** @description The hash of the blob with the recorded results of all steps. */
-            results?: string;
-            mode?: components["schemas"]["ReplayMode"];
-        };
-        CachePolicy: {
-            /** @description Environment variables that are left out of the key, sorted. `*` matches any text. */
-            ignoreEnv?: string[];
-            /** @description Stores the result even if the task has used the network. */
-            ignoreNetwork?: boolean;
-            /** @description How long a result can be reused, in microseconds. Implies `ignore_network`. */
-            ttlMicros?: number;
-        };
-        PollPolicy: {
-            /** @description The pause between two polls, in microseconds. Greater than 0. */
-            everyMicros?: number;
-            /** @description The limit for all polls together, in microseconds. */
-            timeoutMicros?: number;
-        };
-        WaitStep: {
-            /** @description A user's decision. */
-            approval?: components["schemas"]["ApprovalWait"];
-            /** @description The end of a duration, in microseconds. Greater than 0. */
-            durationMicros?: number;
-            /** @description A time in RFC 3339. It can have `${name}` placeholders. */
-            time?: string;
-            /** @description The end of a run that the step starts. */
-            run?: components["schemas"]["ChildRun"];
-        };
-        ApprovalWait: {
-            /** @description The question, which may be empty. It can have `${name}` placeholders. */
-            message?: string;
-            /** @description The step fails if nobody has decided after this many microseconds. */
-            timeoutMicros?: number;
-        };
-        ChildRun: {
-            /** @description The name of a deployed pipeline. */
+        CreateBackfillRequest: {
+            /** @description The name of the pipeline. */
             pipeline?: string;
-            /** @description The parameters of the run, without duplicates. */
-            arguments?: components["schemas"]["Argument"][];
+            /** @description `FROM..TO`, both included, or one partition. */
+            partitions?: string;
+            /** @description The most runs of this backfill at once. Defaults to 3. */
+            maxRuns?: number;
+            filter?: components["schemas"]["BackfillFilter"];
+            /** @description Step paths. Retries these steps and their dependents in the latest run of each partition. A partition without a run gets a whole one. */
+            steps?: string[];
+            /** @description Only returns the partitions that would run. */
+            dryRun?: boolean;
+            /** @description Optional. 16 random bytes, the same in all retries of this call. */
+            requestId?: string;
         };
-        Arguments: {
-            /** @description Sorted by name, without duplicates. */
-            entries?: components["schemas"]["Argument"][];
+        CreateBackfillResponse: {
+            /** @description Absent after a dry run, and if no partition matches. */
+            backfill?: components["schemas"]["Backfill"];
+            /** @description The partitions that match now, oldest first. */
+            partitions?: components["schemas"]["PartitionStatus"][];
+            /** @description For example, that the pipeline is paused. */
+            warnings?: string[];
         };
-        PythonEnvironment: {
-            /** @description The Python version, such as `3.12`. Defaults to the worker's version. */
-            version?: string;
-            /** @description The packages to install, as requirement specifiers. */
-            packages?: string[];
-            /** @description The path of a requirements file in the project. Mutually exclusive with `lockfile`. */
-            requirements?: string;
-            /** @description The path of a lockfile in the project. */
-            lockfile?: string;
-            /** @description The versions to which the environment resolved in an earlier run. Set when a run is reproduced. */
-            pin?: components["schemas"]["PythonPin"];
+        CreateTokenRequest: {
+            /** @description The role that the token grants. */
+            role?: components["schemas"]["Role"];
+            /**
+             * @description How long the token is valid. Defaults to one hour, or 90 days for an API token.
+             * @example 1.5s
+             */
+            ttl?: string;
+            /** @description How many members may join with the token. Defaults to 1. */
+            maxUses?: number;
+            /** @description If set, creates an API token for a client with this name, instead of a join token. The client sends it as `authorization: Bearer TOKEN`. */
+            clientName?: string;
         };
-        PythonPin: {
-            /** @description Required. The Python version, such as `3.12.4`. */
-            version?: string;
-            /** @description Each is `name==version`, sorted by name. */
-            packages?: string[];
+        CreateTokenResponse: {
+            token?: string;
+            /** @description The coordinator's address for other machines; empty if it serves this machine only. */
+            address?: string;
+            /** Format: date-time */
+            expireTime?: string;
         };
-        Secrets: {
-            /** @description Passed to the task as environment variables. It does not start if one is missing. */
-            names?: string[];
-            /** @description Secrets of other tasks, which are masked here too. */
-            masked?: string[];
-            /** @description Variables of the worker's environment. */
-            environment?: components["schemas"]["SecretVariables"];
-            /** @description A file with lines `NAME=value`. */
-            dotenv?: string;
-            /** @description A directory with one file per secret. */
-            files?: string;
-            /** @description A command for `/bin/sh` that prints the secret named by `$DAGMAR_SECRET`. */
-            command?: string;
-            aws?: components["schemas"]["SecretsManager"];
-            /** @description `exec:NAME`, followed by its settings as a JSON object if it has any. */
-            plugin?: string;
-            /** @description Secrets that the task's code requests at run time. It starts even if they are missing. */
-            onDemand?: string[];
-            /** @description The secrets of tasks that use other sources. Each entry has a source and `masked`. */
-            otherSources?: components["schemas"]["Secrets"][];
+        DeployPipelineRequest: {
+            /** @description Defaults to the `name` in the pipeline. */
+            name?: string;
+            /** @description Required. What each run starts from. Parameters may be missing; `run_id` is ignored. */
+            submission?: components["schemas"]["SubmitRunRequest"];
+            /** @description Parameters that an earlier deployment has set, and that get their defaults again. The others keep their values unless the submission sets them. */
+            unsetParameters?: string[];
+            /** @description Allows replacing a pipeline of the same name that comes from another git repository. */
+            replace?: boolean;
+            /** @description Only reports the changes. */
+            dryRun?: boolean;
         };
-        SecretsManager: {
-            /** @description Defaults to the worker's region. */
-            region?: string;
-            /** @description Prepended to each name. */
-            prefix?: string;
-            /** @description A single secret that holds all others as a JSON object. If empty, each is stored separately. */
-            location?: string;
+        DeployPipelineResponse: {
+            /** @description The pipeline after the call. After a dry run, as it would be. */
+            pipeline?: components["schemas"]["PipelineSummary"];
+            /** @description False if the current version already equals the submission. */
+            isChanged?: boolean;
+            /** @description The differences from the version that was current, one line each. */
+            changes?: string[];
+            /** @description The parameters whose values were taken from the version that was current. */
+            keptParameters?: components["schemas"]["NamedValue"][];
+            /** @description For example, that an upstream pipeline is not deployed. */
+            warnings?: string[];
         };
-        SecretVariables: {
-            prefix?: string;
-            suffix?: string;
+        /** @description A dependency between two nodes. */
+        DiagramEdge: {
+            /** @description The `id` of the upstream node. */
+            source?: string;
+            /** @description The `id` of the downstream node. */
+            target?: string;
+            kind?: components["schemas"]["EdgeKind"];
+            /** @description The x and y of its ends, and of the sides of each column that it crosses. */
+            points?: number[];
         };
-        PythonFunction: {
-            /** @description `package.module.function`, or `package.module:Class.method`. */
+        /** @description A step, or a branch of a composite. A step in a map stands for that step in all items. A node without contents is 56 high, and wide enough for an icon and its name at 8 per character, above a second line with its note and its duration. A group has a header that is 40 high. */
+        DiagramNode: {
+            /** @description The path, with `[*]` for the items of maps and the iterations of loops. */
+            id?: string;
+            /** @description The path of the step or frame to show for it: itself, its first failed instance, or else the outermost map around it. */
             path?: string;
-            /** @description The interpreter, or the directory of its virtual environment. Defaults to the worker's. */
-            interpreter?: string;
-            /** @description Aliases under which the function can import the Dagmar API. */
-            importAs?: string[];
-            /** @description The reducer of a map: `path` is then any function or a `lambda`. It is called for each list that the task returns, and its results replace the lists. */
-            isReducer?: boolean;
-            /** @description Always starts a new interpreter, instead of forking one with preloaded modules. */
-            coldStart?: boolean;
-            /** @description A resident process serves all attempts of this function in a run. */
-            reuse?: boolean;
-            /** @description Whether arguments are converted to the types of their annotations. If unset, only those are that were written as text. */
-            convertValues?: boolean;
-            /** @description If `convert_values` is unset: the parameters whose values Python code returns. */
-            pythonValues?: string[];
-        };
-        Notebook: {
-            path?: string;
-            /** @description The file for the executed notebook. */
-            outputPath?: string;
-            /** @description The tag of cells that print parameters. */
-            outputTag?: string;
-            /** @description The interpreter, or the directory of its virtual environment. Defaults to the worker's. */
-            interpreter?: string;
-            /** @description Aliases under which the notebook can import the Dagmar API. */
-            importAs?: string[];
-            /** @description Whether the returned variables are converted to JSON. */
-            convertValues?: boolean;
-        };
-        Return: {
             name?: string;
-            kind?: components["schemas"]["ReturnKind"];
-            /** @description If set, text is parsed as this type. */
-            declaredType?: components["schemas"]["ParameterKind"];
-        };
-        Catalog: {
-            /** @description Patterns of the artifacts to fetch before the task starts. */
-            get?: string[];
-            /** @description Patterns of the files to store as artifacts. */
-            put?: string[];
-            /** @description A pattern that matches nothing is not an error. */
-            optional?: boolean;
-            /** @description `store_copy: false`: only the hash of a file is recorded. */
-            hashOnly?: boolean;
-            /** @description Patterns of files that the task's code appears to fetch at run time. */
-            requested?: string[];
-        };
-        Argv: {
-            args?: string[];
-        };
-        Script: {
-            text?: string;
-            shell?: components["schemas"]["Shell"];
-            /** @description For SHELL_CUSTOM: the program and the arguments that precede the script. */
-            program?: string[];
-        };
-        Variable: {
-            name?: string;
-            value?: string;
-        };
-        Noop: Record<string, never>;
-        Backoff: {
-            initialMicros?: number;
-            maxMicros?: number;
-        };
-        Resources: {
-            /** @description CPUs, in thousandths. */
-            cpuMillis?: number;
-            /** @description Memory in bytes, GPUs, and custom resources. Sorted by name, without duplicates. */
-            requests?: components["schemas"]["ResourceRequest"][];
-        };
-        ResourceRequest: {
-            name?: string;
-            amount?: number;
-        };
-        Composite: {
-            map?: components["schemas"]["Map"];
-            parallel?: components["schemas"]["Parallel"];
-            nested?: components["schemas"]["Nested"];
-            conditional?: components["schemas"]["Conditional"];
-            loop?: components["schemas"]["Loop"];
-            dynamic?: components["schemas"]["Dynamic"];
-            /** @description Stops everything inside as soon as one frame is certain to fail. */
-            failFast?: boolean;
-        };
-        Map: {
-            /** @description Index of the section that is run for each item. */
-            body?: number;
-            /** @description The parameter that holds the list or the directory; empty if there is a matrix. */
-            iterateOn?: string;
-            /** @description The parameter that receives the item; may be empty for a matrix without batches. */
-            iterateAs?: string;
-            /** @description The parameter that receives the index of the item. */
-            indexAs?: string;
-            /** @description The maximum number of items that run at once. */
-            maxParallel?: number;
-            /** @description Index of the section that is run once after the last item, to reduce the lists. */
-            reducer?: number;
-            /** @description Selects among the files of directories. */
-            glob?: string;
-            /** @description Each item is a list of up to this many of the original items. */
-            batch?: number;
-            /** @description The items are the cross product of these; the first varies slowest. */
-            matrix?: components["schemas"]["Dimension"][];
-            /** @description Absent if any failed item fails the map. */
-            allowance?: components["schemas"]["FailureAllowance"];
-        };
-        Dimension: {
-            key?: string;
-            /** @description The name of a parameter that holds a list or a directory. */
-            parameter?: string;
-            /** @description Canonical JSON. */
-            list?: string;
-        };
-        FailureAllowance: {
-            /** @description Absent if all items may fail. */
-            max?: number;
-            /** @description The output of the map that lists the failed items. */
-            failuresAs?: string;
-        };
-        Branch: {
-            name?: string;
-            /** @description Index of the branch's section. */
-            body?: number;
-        };
-        Parallel: {
-            branches?: components["schemas"]["Branch"][];
-            /** @description The maximum number of branches that run at once. */
-            maxParallel?: number;
-        };
-        Nested: {
-            /** @description Index of the nested section. */
-            body?: number;
-            arguments?: components["schemas"]["Argument"][];
-        };
-        Dynamic: {
-            /** @description The parameter that holds the definition of the section. */
-            parameter?: string;
-            arguments?: components["schemas"]["Argument"][];
-            /** @description The sections compiled since the run started. */
-            sections?: components["schemas"]["DynamicSection"][];
-            /** @description The directory to which file names in the section are relative. */
-            dataFolder?: string;
-            /** @description Only the source, without names, for the secrets that the section declares. Defaults to the worker's environment. */
-            secrets?: components["schemas"]["Secrets"];
-            /** @description The executor plugin of the section's tasks. */
-            executor?: string;
-            /** @description The `cache` that the section's tasks inherit. */
-            cache?: components["schemas"]["CachePolicy"];
-            /** @description The `trace` that the section's tasks inherit. */
-            trace?: boolean;
-            /** @description The `convert_values` that the section's tasks inherit. */
-            convertValues?: boolean;
-            /** @description The parameters around the section whose values Python code returns. */
-            pythonValues?: string[];
-        };
-        DynamicSection: {
-            /** @description The hash of the value from which the section was compiled. */
-            sourceDigest?: string;
-            /** @description Index of the compiled section. */
-            body?: number;
-        };
-        Argument: {
-            name?: string;
-            /** @description Canonical JSON. */
-            value?: string;
-            /** @description The name of a parameter in the enclosing scope. */
-            parameter?: string;
-        };
-        Conditional: {
-            parameter?: string;
-            branches?: components["schemas"]["Branch"][];
-            /** @description The last branch runs when no other does. */
-            hasDefault?: boolean;
-        };
-        Loop: {
-            /** @description Index of the section that is run in each iteration. */
-            body?: number;
-            maxIterations?: number;
-            /** @description The parameter that ends the loop when it is true. */
-            breakOn?: string;
-            /** @description The parameter that receives the index of the iteration. */
-            indexAs?: string;
-        };
-        Parameter: {
-            name?: string;
-            kind?: components["schemas"]["ParameterKind"];
-            /** @description The default value, as canonical JSON. */
-            default?: string;
+            /** @description The mode of a composite, such as `each region of regions`, and its condition. */
+            note?: string;
+            /** @description The step's `description`. */
             description?: string;
-            /** @description The allowed values, as canonical JSON; empty if all values of the type are allowed. */
-            choices?: string[];
-            /** @description Whether `partition` or `on` declares the parameter. */
-            isImplicit?: boolean;
-            /** @description Whether the value comes from the run's partition or scheduled time. */
-            isBound?: boolean;
-        };
-        DeclaredTypes: {
-            /** @description Only names and kinds are set. */
-            parameters?: components["schemas"]["Parameter"][];
-        };
-        /** @enum {string} */
-        StepAction: "STEP_ACTION_UNSPECIFIED" | "STEP_ACTION_RUN" | "STEP_ACTION_REUSE" | "STEP_ACTION_SKIP" | "STEP_ACTION_UNKNOWN";
-        RunPlan: {
-            /** @description The generation that the plan is for: 0 for a new run, and one more for each retry. */
-            generation?: number;
-            /** @description The number of results that are reused from an earlier run or generation. */
-            reusedCount?: number;
-            /** @description The tasks in order of declaration. A dry run lists all of them; other calls omit tasks that are skipped or have no `reasons`. */
-            steps?: components["schemas"]["PlannedStep"][];
-            /** @description The number of tasks omitted from `steps`. A dry run lists at most 100,000, other calls 10. */
-            omittedStepCount?: number;
-            /** @description The first 10 project files that have changed since the earlier run, without those that its steps wrote. Each side is a hash, and is absent if the file does not exist. */
-            changedFiles?: components["schemas"]["Difference"][];
-            /** @description The number of files omitted from `changed_files`. */
-            omittedFileCount?: number;
-            /** @description For a dry run on a cluster: the number of workers that accept steps. */
-            workerCount?: number;
-            /** @description The number of tasks that keep results without a trace. They may have read `changed_files`. */
-            untracedTaskCount?: number;
-            /** @description An input of a reused result that could not be checked, such as a file on a worker. */
-            uncheckedInput?: string;
-        };
-        PlannedStep: {
-            /** @description A step path with `[*]` for the items of maps and the iterations of loops. */
-            path?: string;
-            action?: components["schemas"]["StepAction"];
-            /** @description The number of instances that reuse a successful result. */
-            reusedCount?: number;
-            /** @description The number of instances of the earlier run that run again. */
-            rerunCount?: number;
-            /** @description Human-readable reasons for `action`. */
-            reasons?: string[];
-            /** @description For a dry run on a cluster: the first 100 workers that meet the task's requirements, by name. */
-            workers?: string[];
-            /** @description For a dry run on a cluster: the number of workers that meet the task's requirements. */
-            eligibleWorkerCount?: number;
-        };
-        /** @enum {string} */
-        RunStatus: "RUN_STATUS_UNSPECIFIED" | "RUN_STATUS_RUNNING" | "RUN_STATUS_SUCCEEDED" | "RUN_STATUS_FAILED" | "RUN_STATUS_CANCELLED";
-        /** @enum {string} */
-        RunState: "RUN_STATE_UNSPECIFIED" | "RUN_STATE_RUNNING" | "RUN_STATE_PAUSED" | "RUN_STATE_AWAITING_APPROVAL" | "RUN_STATE_INTERRUPTED" | "RUN_STATE_SUCCEEDED" | "RUN_STATE_FAILED" | "RUN_STATE_CANCELLED" | "RUN_STATE_QUEUED";
-        /** @enum {string} */
-        NodeStatus: "NODE_STATUS_UNSPECIFIED" | "NODE_STATUS_WAITING" | "NODE_STATUS_READY" | "NODE_STATUS_LEASED" | "NODE_STATUS_SUCCEEDED" | "NODE_STATUS_FAILED" | "NODE_STATUS_SKIPPED" | "NODE_STATUS_CANCELLED";
-        /** @enum {string} */
-        AttemptStatus: "ATTEMPT_STATUS_UNSPECIFIED" | "ATTEMPT_STATUS_RUNNING" | "ATTEMPT_STATUS_SUCCEEDED" | "ATTEMPT_STATUS_FAILED" | "ATTEMPT_STATUS_CANCELLED" | "ATTEMPT_STATUS_LOST" | "ATTEMPT_STATUS_UNKNOWN";
-        /** @enum {string} */
-        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_METRIC" | "OUTPUT_KIND_CODE_IDENTITY" | "OUTPUT_KIND_FILE_REQUEST" | "OUTPUT_KIND_UNSTORED_FILES" | "OUTPUT_KIND_CACHE_STATUS" | "OUTPUT_KIND_TRACE" | "OUTPUT_KIND_ENVIRONMENT" | "OUTPUT_KIND_METRIC_SERIES" | "OUTPUT_KIND_SUCCESS_MARK";
-        /** @enum {string} */
-        ReproductionVerdict: "REPRODUCTION_VERDICT_UNSPECIFIED" | "REPRODUCTION_VERDICT_SAME" | "REPRODUCTION_VERDICT_DIFFERENT" | "REPRODUCTION_VERDICT_NOT_VERIFIED";
-        /** @enum {string} */
-        ReproducedOutputResult: "REPRODUCED_OUTPUT_RESULT_UNSPECIFIED" | "REPRODUCED_OUTPUT_RESULT_SAME" | "REPRODUCED_OUTPUT_RESULT_DIFFERENT" | "REPRODUCED_OUTPUT_RESULT_VARIES";
-        Error: {
-            /** @description Stable error code: 702 is `E0702`. */
-            code?: number;
-            /** @description The name of the code, such as `NOT_FOUND`. */
-            reason?: string;
-            /** @description What went wrong, in one sentence. Human-readable, not for parsing. */
-            message?: string;
-            /** @description Where it happened: `file:line:column`, a run or a step. */
-            location?: string;
-            /** @description Causes, one line each. */
-            details?: string[];
-            /** @description Commands to try next, one line each. */
-            help?: string[];
-        };
-        NamedValue: {
-            name?: string;
-            /** @description The value as JSON, formatted like Python's `json.dumps`. */
-            json?: string;
-            kind?: components["schemas"]["OutputKind"];
-            /** @description For a step's output: a map keeps only the value of its last item, instead of collecting a list. */
-            exported?: boolean;
-        };
-        NodeCounts: {
-            waiting?: number;
-            active?: number;
-            succeeded?: number;
-            failed?: number;
-            skipped?: number;
-            cancelled?: number;
-        };
-        RunSummary: {
-            runId?: string;
-            /** @description A user-defined label for grouping runs; may be empty. */
-            tag?: string;
-            /** @description Name of the pipeline, or of its file. */
-            pipeline?: string;
-            /** @description The number of times the run was retried. */
-            generation?: number;
-            /** @description SHA-256 of the graph. */
-            graphDigest?: string;
-            status?: components["schemas"]["RunStatus"];
-            /** @description The status in more detail: also shows whether the run is queued, paused, interrupted or awaiting approval. */
-            state?: components["schemas"]["RunState"];
-            /** @description Human-readable, not for parsing: who paused the run, or why it ended. */
-            reason?: string;
-            /** @description When the current generation was submitted. */
-            submitTime?: string;
-            /** @description Absent until the run has ended. */
-            endTime?: string;
-            /** @description The number of steps, by status. */
-            counts?: components["schemas"]["NodeCounts"];
-            /** @description For a retried run: when its first generation was submitted. */
-            firstSubmitTime?: string;
-            /** @description The key of the partition that the run is for, such as `2026-12-01`; may be empty. */
-            partition?: string;
-            /** @description For a run of a deployed pipeline: its version. Otherwise 0. */
-            version?: number;
-            /** @description For a run of a deployed pipeline: the event that started it. */
-            trigger?: components["schemas"]["TriggerKind"];
-        };
-        RunRecord: {
-            summary?: components["schemas"]["RunSummary"];
-            /** @description The parameters at the start of the run. */
-            initialParameters?: components["schemas"]["NamedValue"][];
-            /** @description The parameters at the end of the run, including the outputs of steps. */
-            finalParameters?: components["schemas"]["NamedValue"][];
-            context?: components["schemas"]["RunContext"];
-            /** @description The index of the run's first Raft log entry. */
-            firstIndex?: number;
-            /** @description The index of the run's last Raft log entry. */
-            lastIndex?: number;
-        };
-        NodeRecord: {
-            /** @description The path, such as `train` or `each[3].fit`. */
-            path?: string;
+            kind?: components["schemas"]["StepKind"];
+            /** @description Whether its contents are drawn inside it. */
+            isGroup?: boolean;
+            /** @description Whether it has contents that are left out. */
+            isFolded?: boolean;
+            x?: number;
+            y?: number;
+            width?: number;
+            height?: number;
+            /** @description The most significant status of its instances; unspecified if it has none. */
             status?: components["schemas"]["NodeStatus"];
-            /** @description Why the node was skipped, or failed without an attempt. */
-            reason?: string;
-            attempts?: components["schemas"]["AttemptRecord"][];
-            /** @description The index of the Raft log entry that ended the step. */
-            endIndex?: number;
-            /** @description The parameters, artifacts and metrics that the step produced. */
-            outputs?: components["schemas"]["NamedValue"][];
-            /** @description For a composite: the number of items, branches or iterations. */
-            frameCount?: number;
-            /** @description The decision that ended an approval step. */
-            approval?: components["schemas"]["ApprovalDecision"];
-        };
-        ApprovalDecision: {
-            /** @description False if the step was rejected. */
-            approved?: boolean;
-            /** @description The user who decided. */
-            user?: string;
-            comment?: string;
-            decideTime?: string;
-        };
-        AttemptRecord: {
-            /** @description The attempt number, starting at 1. */
-            number?: number;
-            status?: components["schemas"]["AttemptStatus"];
-            /** @description Set if the attempt failed. */
-            exitReason?: components["schemas"]["ExitReason"];
+            /** @description Its instances by status, or the frames of a composite. */
+            counts?: components["schemas"]["NodeCounts"];
+            /** @description The number of its instances that were cache hits, or of the cache hits inside a composite. */
+            cachedCount?: number;
+            /**
+             * Format: date-time
+             * @description The earliest start of its instances.
+             */
             startTime?: string;
-            duration?: string;
-            /** @description The name of the worker that ran the attempt. */
-            worker?: string;
-            /** @description Where the attempt's log is stored. Read it with ReadLogs. */
-            log?: components["schemas"]["LogRange"];
-            /** @description The last lines of the log of a failed attempt. */
-            lastLines?: string;
-            /** @description Parameters that differ from those at the start of the run. */
-            parameters?: components["schemas"]["NamedValue"][];
-            /** @description The index of the Raft log entry that assigned the attempt to its worker. */
-            grantIndex?: number;
-            /** @description The index of the Raft log entry that recorded the outcome. */
-            recordIndex?: number;
+            /**
+             * Format: date-time
+             * @description The latest end of its instances; absent while one is running.
+             */
+            endTime?: string;
         };
+        DiffPipelineVersionsRequest: {
+            name?: string;
+            leftVersion?: number;
+            /** @description Defaults to the current version. */
+            rightVersion?: number;
+        };
+        DiffPipelineVersionsResponse: {
+            /** @description The differences, one line each, as `dagmar deploy` prints them. */
+            changes?: string[];
+            /** @description The project files that differ, with the diffs of small text files. At most 100. */
+            files?: components["schemas"]["Cause"][];
+        };
+        DiffRunsRequest: {
+            leftRunId?: string;
+            rightRunId?: string;
+            /** @description The maximum length of `steps`: 100 by default, at most 1,000. */
+            maxSteps?: number;
+        };
+        DiffRunsResponse: {
+            /** @description The inputs that differ, sorted by relevance, so that the first cause of the first of `steps` is first. At most 1,000. */
+            causes?: components["schemas"]["Cause"][];
+            /** @description The steps whose results differ, in causal order. Empty if all results are equal. */
+            steps?: components["schemas"]["StepDifference"][];
+            /** @description The number of differing steps omitted from `steps`. Those that differ only in undeclared files are not counted. */
+            omittedStepCount?: number;
+            /** @description The number of causes omitted from `causes`. */
+            omittedCauseCount?: number;
+            /** @description The steps whose causes are only candidates, because a run has no complete trace of them. */
+            untracedSteps?: string[];
+            /** @description The number of traced steps beyond the limit of 50,000, whose undeclared files were not compared. */
+            uncomparedStepCount?: number;
+        };
+        /** @description A value that differs between two runs. Values are truncated to 1,000 characters. */
+        Difference: {
+            /** @description A human-readable description, such as `parameter region` or `file clean.py`. */
+            subject?: string;
+            /** @description The value in the left run; absent if that run has none. */
+            left?: string;
+            /** @description The value in the right run; absent if that run has none. */
+            right?: string;
+        };
+        /** @description A content hash. */
+        Digest: {
+            /** @description 32 bytes. */
+            sha256?: string;
+        };
+        DrainWorkerRequest: {
+            /** @description The worker, from ListWorkers. */
+            workerId?: string;
+            /** @description Cancels an earlier drain. */
+            undrain?: boolean;
+        };
+        DrainWorkerResponse: Record<string, never>;
+        /**
+         * @description Stored as one byte in Section.edge_kinds.
+         * @enum {string}
+         */
+        EdgeKind: "EDGE_KIND_UNSPECIFIED" | "EDGE_KIND_NEXT" | "EDGE_KIND_ON_FAILURE" | "EDGE_KIND_NEEDS" | "EDGE_KIND_STATE";
+        EstimateEndTimeRequest: {
+            runId?: string;
+        };
+        EstimateEndTimeResponse: {
+            /**
+             * Format: date-time
+             * @description The start of the range in which the run is likely to end, based on earlier runs that took at least as long. Absent if the run has ended, if too few earlier runs succeeded, or if it has already taken longer than all of them.
+             */
+            earliestTime?: string;
+            /**
+             * Format: date-time
+             * @description The end of that range.
+             */
+            latestTime?: string;
+            /** @description The number of earlier runs that the estimate is based on; 0 if there is no estimate. */
+            runCount?: number;
+            /**
+             * @description The duration of the longest earlier run, if this run has already exceeded it.
+             * @example 1.5s
+             */
+            longestDuration?: string;
+        };
+        /** @description The executor settings from the configuration file. */
+        ExecutorConfig: {
+            /** @description The configured type, such as `local`. */
+            kind?: string;
+            /** @description The `enable_parallel` setting, if the configuration has one. */
+            enableParallel?: boolean;
+            /** @description The default image of steps that run in local containers. */
+            dockerImage?: string;
+            /** @description The steps that a `mocked` executor runs. */
+            patchedSteps?: string[];
+            /** @description The image of Argo pods. */
+            podImage?: string;
+            /** @description The ECS task definition of Step Functions. */
+            taskDefinition?: string;
+            /** @description The configuration of an `exec:NAME` plugin, as JSON. */
+            pluginConfigJson?: string;
+        };
+        /** @description Why an attempt failed. */
         ExitReason: {
             /** @description The exit code of the process. */
             code?: number;
@@ -1306,16 +632,44 @@ export interface components {
             /** @description The process ran out of memory. */
             outOfMemory?: boolean;
         };
-        LogRange: {
-            /** @description The number of the segment file. */
-            segment?: number;
-            offset?: number;
-            length?: number;
-            /** @description Bytes that were discarded because the output exceeded its limit. */
-            droppedBytes?: number;
-            /** @description Identifies the attempt's chunks. The range may also contain those of other attempts. */
-            fence?: number;
+        ExplainRunRequest: {
+            runId?: string;
+            /** @description The path of a step. If empty, explains the run and everything that delays it. */
+            path?: string;
         };
+        ExplainRunResponse: {
+            explanations?: components["schemas"]["Explanation"][];
+        };
+        /** @description Why a run or a step is in its current state. */
+        Explanation: {
+            /** @description The path of the step; empty if the explanation is about the whole run. */
+            path?: string;
+            /** @description A one-line explanation. Human-readable, not for parsing. */
+            message?: string;
+            /** @description Supporting lines, such as why each worker cannot run the step. */
+            details?: string[];
+            /** @description The step is waiting for approval. */
+            awaitingApproval?: boolean;
+            /** @description Present with `awaiting_approval`. */
+            approval?: components["schemas"]["ApprovalPrompt"];
+        };
+        /** @description A step that read a path with other content. */
+        FileVersion: {
+            runId?: string;
+            /** @description The path of the step. */
+            step?: string;
+            /** @description The hash of the content that it read, in hexadecimal. */
+            sha256?: string;
+        };
+        FindMissingBlobsRequest: {
+            /** @description The SHA-256 of each blob to check. A request can have 100,000. */
+            digests?: string[];
+        };
+        FindMissingBlobsResponse: {
+            /** @description The SHA-256 of each blob that must be uploaded. */
+            digests?: string[];
+        };
+        /** @description An instance of a section, such as one item of a map. */
         FrameRecord: {
             /** @description The path, such as `each[3]`. */
             path?: string;
@@ -1323,323 +677,105 @@ export interface components {
             label?: string;
             status?: components["schemas"]["NodeStatus"];
         };
-        RepeatedFrames: {
-            /** @description Path of the composite. */
-            composite?: string;
-            /** @description The index of the first of these frames. */
-            firstIndex?: number;
-            /** @description The number of frames. */
-            count?: number;
-            /** @description One label per frame, or none at all. */
-            labels?: string[];
-            status?: components["schemas"]["NodeStatus"];
-            /** @description The nodes of one frame; their paths are relative to it. */
-            nodes?: components["schemas"]["NodeRecord"][];
-        };
-        RunLogEntry: {
-            node?: components["schemas"]["NodeRecord"];
-            frame?: components["schemas"]["FrameRecord"];
-            repeatedFrames?: components["schemas"]["RepeatedFrames"];
-        };
-        SubmitRunRequest: {
-            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
-            requestId?: string;
-            /** @description The id of the new run. If empty, the coordinator derives one from `request_id`. */
-            runId?: string;
-            /** @description If `run_id` is already in use, adds a suffix to it instead of failing. */
-            runIdGenerated?: boolean;
-            /** @description A user-defined label for grouping runs. */
-            tag?: string;
-            /** @description The canonical bytes of a compiled `Graph`. Set either this or `pipeline`. */
-            graph?: string;
-            /** @description The initial parameters. With `graph`, the client must merge in the defaults and validate them. */
-            parameters?: components["schemas"]["NamedValue"][];
-            /** @description The code snapshot, the services and the origin of the run. */
-            context?: components["schemas"]["RunContext"];
-            /** @description A pipeline in YAML, instead of `graph`. The coordinator compiles it, and `parameters` then need only the values that differ from the defaults. */
-            pipeline?: string;
-            /** @description An ended run whose results are reused where nothing has changed since. */
-            useCachedRunId?: string;
-            /** @description The steps of a run that started elsewhere, such as in a local directory. */
-            transferred?: components["schemas"]["TransferredSteps"];
-        };
-        TransferredSteps: {
-            /** @description The generation in which the run continues; 0 for a new run. */
-            generation?: number;
-            steps?: components["schemas"]["NodeRecord"][];
-        };
-        SubmitRunResponse: {
-            /** @description The id of the run, including any suffix that was added. */
-            runId?: string;
-            /** @description Steps that no current worker can run, one line each. They wait until a suitable worker joins. */
-            warnings?: string[];
-            /** @description Present with `use_cached_run_id`. */
-            plan?: components["schemas"]["RunPlan"];
-        };
-        PlanRunRequest: {
-            /** @description The submission to plan. Its `transferred` field is ignored. */
-            submission?: components["schemas"]["SubmitRunRequest"];
-        };
-        PlanRunResponse: {
-            plan?: components["schemas"]["RunPlan"];
-        };
-        RetryRunRequest: {
-            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
-            requestId?: string;
-            runId?: string;
-            /** @description The paths of the steps and items to rerun, instead of the failed ones. Required to retry steps while the run is in progress. */
-            steps?: string[];
-            /** @description Includes failed steps whose failure was handled. */
-            allFailed?: boolean;
-            /** @description The pipeline, parameters and context to continue with. If absent, the recorded ones are used. */
-            current?: components["schemas"]["SubmitRunRequest"];
-            /** @description Without `current`: a run that ran in place continues in a fresh directory with its snapshot. */
-            original?: boolean;
-            /** @description Without `current`: a run of a deployed pipeline continues with the current version. */
-            latest?: boolean;
-            /** @description Successful steps keep their results even if their inputs have changed, which `steps` implies. Outdated steps with `idempotent: false` keep theirs too, instead of causing an error. */
-            keepSuccessful?: boolean;
-            /** @description Returns the plan without starting the retry. */
-            dryRun?: boolean;
-            /** @description Steps that count as succeeded without running again. The caller is recorded with them. */
-            markSucceeded?: components["schemas"]["MarkSucceeded"];
-        };
-        MarkSucceeded: {
-            /** @description Required. The paths of the steps. */
-            steps?: string[];
-            /** @description Their outputs as text, which is parsed as the types in `returns`. A step with `returns` gets the values that it declares, all of which are required. Any other step gets all values. */
-            outputs?: {
+        /** @description What a directory contains before the first step runs in it. */
+        FreshDirectory: {
+            /** @description A tree. Files of which it has only the hash are copied from the working tree. */
+            files?: components["schemas"]["Digest"];
+            /** @description The targets of symbolic links that leave the project, by path. */
+            links?: {
                 [key: string]: string;
             };
-            /** @description Required. At most 1 KiB. */
-            reason?: string;
+            /** @description Credential files and directories. They are never stored, so they are copied from the working tree if it has them. */
+            credentialPaths?: string[];
+            /** @description The directory has the path of the working tree below a root of its own. This tree has stored inputs from outside the project, relative to that root. */
+            outsideFiles?: components["schemas"]["Digest"];
+            /** @description Paths below that root that are links to the same paths below `/`. */
+            outsideLinks?: string[];
         };
-        RetryRunResponse: {
-            /** @description Absent if steps run again within a live run. */
-            plan?: components["schemas"]["RunPlan"];
-            /** @description Steps that no current worker can run, one line each. */
-            warnings?: string[];
+        GetArtifactRequest: {
+            selector?: components["schemas"]["ArtifactSelector"];
         };
-        ReproduceRunRequest: {
-            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
-            requestId?: string;
-            /** @description The run to reproduce. */
-            originalRunId?: string;
-            /** @description The id of the new run. */
-            runId?: string;
-            /** @description If `run_id` is already in use, adds a suffix to it instead of failing. */
-            runIdGenerated?: boolean;
-            /** @description Also runs steps with `idempotent: false`. By default they keep their recorded results. */
-            runNonIdempotent?: boolean;
-            /** @description A newer pipeline and code, with the parameters of the original. Only its affected steps with `cache: true` run. Its ids are ignored. */
-            changes?: components["schemas"]["SubmitRunRequest"];
-            /** @description Patterns of project files that are taken from the original instead of from `changes`. */
-            recordedInputs?: string[];
-            /** @description Lets steps replace the results that the original has left outside the project. */
-            overwrite?: boolean;
+        GetArtifactResponse: {
+            artifact?: components["schemas"]["Artifact"];
         };
-        ReproduceRunResponse: {
-            /** @description The id of the new run. */
-            runId?: string;
-            /** @description Ways in which the new run may differ from the original, one line each. */
-            warnings?: string[];
+        GetBackupRequest: Record<string, never>;
+        GetBackupResponse: {
+            /** @description The next chunk of the backup file. */
+            data?: string;
         };
-        GetReproductionReportRequest: {
-            /** @description The run that ReproduceRun has started. */
-            runId?: string;
+        GetBlobsRequest: {
+            /** @description The SHA-256 of each blob to download. */
+            digests?: string[];
         };
-        GetReproductionReportResponse: {
-            runId?: string;
-            originalRunId?: string;
-            verdict?: components["schemas"]["ReproductionVerdict"];
-            /** @description At most 1000 outputs of each result, in the order in which their steps ran. */
-            outputs?: components["schemas"]["ReproducedOutput"][];
-            /** @description The numbers of all outputs, by result. */
-            sameCount?: number;
-            differentCount?: number;
-            varyingCount?: number;
-            /** @description What could not be compared or restored; at most 1000. Those that prevent verification are first. */
-            caveats?: components["schemas"]["ReproductionCaveat"][];
-            /** @description The number of steps that ran. */
-            executedCount?: number;
-            /** @description The number of steps that kept their recorded results. */
-            replayedCount?: number;
-            /** @description With changes: the first project files that differ from those of the original. */
-            changedFiles?: string[];
+        GetCacheEntryRequest: {
+            /** @description The key that was passed to PutCacheEntries. */
+            key?: string;
         };
-        ReproducedOutput: {
-            step?: string;
-            /** @description Such as `output rows`, `metric loss` or `file model.bin`. */
+        GetCacheEntryResponse: {
+            /** @description The entry in its stored form. An unknown key has an entry without traces. */
+            entry?: string;
+        };
+        GetCacheSaltRequest: Record<string, never>;
+        GetCacheSaltResponse: {
+            /** @description 32 bytes. */
+            salt?: string;
+        };
+        GetCallerRequest: Record<string, never>;
+        GetCallerResponse: {
+            /** @description The caller's role, such as `viewer`. Empty for the local user, who has all permissions. */
+            role?: string;
+            /** @description The name that is recorded as the submitter of the caller's runs. */
             name?: string;
-            result?: components["schemas"]["ReproducedOutputResult"];
-            /** @description The values of an output that differs; absent if that run has none. */
-            original?: string;
-            reproduced?: string;
         };
-        ReproductionCaveat: {
-            /** @description The step, with `[*]` if several items have the caveat; empty for the whole run. */
-            step?: string;
-            /** @description A stable name for programs, such as `unrecorded_writes`. */
-            kind?: string;
-            message?: string;
-            /** @description The verdict cannot be "same". */
-            preventsVerification?: boolean;
+        GetCheckpointRequest: {
+            /** @description The SHA-256 of the step and its inputs. */
+            key?: string;
         };
-        ResolveRunRequest: {
-            /** @description A run id, a unique prefix of one, `@latest` or `@failed`. */
-            reference?: string;
+        GetCheckpointResponse: {
+            /** @description The SHA-256 of the blob that lists the checkpoint's files. Empty if there is no checkpoint. */
+            digest?: string;
         };
-        ResolveRunResponse: {
+        GetDiagramRequest: {
             runId?: string;
+            /** @description The composites and branches whose contents are left out, by `DiagramNode.id`. At most 5,000 steps may remain. */
+            folded?: string[];
         };
-        ResumeRunRequest: {
-            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
-            requestId?: string;
-            runId?: string;
+        /** @description A graph that is laid out from left to right. Positions and sizes are in pixels. */
+        GetDiagramResponse: {
+            width?: number;
+            height?: number;
+            /** @description Groups precede their contents. */
+            nodes?: components["schemas"]["DiagramNode"][];
+            edges?: components["schemas"]["DiagramEdge"][];
         };
-        ResumeRunResponse: Record<string, never>;
-        ListRunsRequest: {
-            /** @description The maximum number of runs to return: 100 by default, at most 1,000. A shorter page is not necessarily the last. */
-            pageSize?: number;
-            /** @description `next_page_token` of the previous page. */
+        GetLineageRequest: {
+            /** @description The SHA-256 of a file or directory, or a prefix of at least 6 hexadecimal digits. It may be empty if `forward` and `path` are set. */
+            sha256Prefix?: string;
+            /** @description `next_page_token` of the previous response, to search older runs. */
             pageToken?: string;
-            /** @description Runs with one of these statuses; any status if empty. */
-            statuses?: components["schemas"]["RunStatus"][];
-            /** @description Runs of this pipeline: its name, or its file name with or without the extension. */
-            pipeline?: string;
-            /** @description Runs with this tag. */
-            tag?: string;
-            /** @description Runs that started at or after this time. */
-            since?: string;
-            /** @description Runs that started before this time. */
-            until?: string;
-            /** @description Runs in one of these states; any state if empty. */
-            states?: components["schemas"]["RunState"][];
-            /** @description Runs whose id, pipeline, tag or partition contains this text, ignoring case. */
-            search?: string;
-            /** @description Runs that started with these parameters. Each value is written as in `-p name=value`. */
-            parameters?: {
-                [key: string]: string;
-            };
-            /** @description Also returns the initial parameters of each run. */
-            includeParameters?: boolean;
-        };
-        ListRunsResponse: {
-            runs?: components["schemas"]["RunSummary"][];
-            /** @description Pass this as `page_token` to get the next page. Empty on the last page. */
-            nextPageToken?: string;
-            /** @description With `include_parameters`: the parameters of `runs`, by run id. */
-            parameters?: {
-                [key: string]: components["schemas"]["RunParameters"];
-            };
-        };
-        RunParameters: {
-            /** @description At most 20, sorted by name. Files, objects and large values are short descriptions. */
-            values?: components["schemas"]["NamedValue"][];
-        };
-        GetRunRequest: {
-            runId?: string;
-        };
-        GetRunResponse: {
-            /** @description Always the first part. */
-            record?: components["schemas"]["RunRecord"];
-            /** @description The next chunk of the graph's canonical bytes. */
-            graph?: string;
-            /** @description The next entries of the history. */
-            entries?: components["schemas"]["RunLogEntries"];
-        };
-        RunLogEntries: {
-            entries?: components["schemas"]["RunLogEntry"][];
-        };
-        GetProgressRequest: {
-            runId?: string;
-            /** @description The maximum number of steps to return. The server also has its own limit. */
-            maxSteps?: number;
-        };
-        GetProgressResponse: {
-            summary?: components["schemas"]["RunSummary"];
-            steps?: components["schemas"]["StepProgress"][];
-            /** @description The number of top-level steps omitted from `steps`. */
-            omittedStepCount?: number;
-            /** @description A few of the maps that are running inside other steps, named by their paths. */
-            nestedMaps?: components["schemas"]["StepProgress"][];
-        };
-        StepProgress: {
-            name?: string;
-            status?: components["schemas"]["NodeStatus"];
-            /** @description The number of the current or last attempt. */
-            attempt?: number;
-            startTime?: string;
-            duration?: string;
-            /** @description For a composite: the number of items, branches or iterations. */
-            frameCount?: number;
-            /** @description For a composite: how many of them have succeeded. */
-            succeededFrameCount?: number;
-            /** @description For a composite: the number of steps inside it, by status. */
-            counts?: components["schemas"]["NodeCounts"];
-            /** @description A human-readable reason for `status`; may be empty. */
-            reason?: string;
-            /** @description For a composite: how many of its frames have failed. */
-            failedFrameCount?: number;
-            /** @description Whether the frames are the items of a map. */
-            isMap?: boolean;
-            /** @description Whether the step was a cache hit. */
-            isCached?: boolean;
-        };
-        WatchRunRequest: {
-            runId?: string;
-            /** @description Sends every change of every node. By default only the ends of steps are sent, and within maps only those that did not succeed. */
-            allChanges?: boolean;
-            /** @description Resumes a stream: first replays the changes from this log index on. Pass the highest `index` received so far. One log entry can cause several changes, so some may be duplicates. */
-            afterIndex?: number;
-        };
-        WatchRunResponse: {
-            started?: components["schemas"]["RunStarted"];
-            step?: components["schemas"]["StepChange"];
-            missed?: components["schemas"]["ChangesMissed"];
-            ended?: components["schemas"]["RunEnded"];
-        };
-        RunStarted: {
-            time?: string;
-        };
-        StepChange: {
-            time?: string;
-            /** @description The path of the step. */
+            /** @description Finds the steps that used the content, instead of those that it came from. */
+            forward?: boolean;
+            /** @description With `forward`: the path of the file, relative in the project and absolute outside, to find the runs that read other versions of it. */
             path?: string;
-            /** @description The new status. */
-            status?: components["schemas"]["NodeStatus"];
-            /** @description The attempt number, starting at 1. */
-            attempt?: number;
-            /** @description The attempt whose end caused the change. */
-            ended?: components["schemas"]["AttemptEnd"];
-            /** @description A human-readable reason for `status`; may be empty. */
-            reason?: string;
-            /** @description The index of the Raft log entry that caused the change; 0 if it is not recorded. */
-            index?: number;
-            /** @description The label of the map item in which a step failed; otherwise empty. */
-            item?: string;
+            /** @description Without `forward`: the run whose copy of the content is traced. By default it is the newest run that produced it. */
+            runId?: string;
         };
-        AttemptEnd: {
-            /** @description The attempt number, starting at 1. */
-            number?: number;
-            status?: components["schemas"]["AttemptStatus"];
-            /** @description Set if the attempt failed. */
-            exitReason?: components["schemas"]["ExitReason"];
-            duration?: string;
-            /** @description The last line of the attempt's log. */
-            lastLine?: string;
-            /** @description Whether the attempt was a cache hit. */
-            isCached?: boolean;
-        };
-        ChangesMissed: {
-            /** @description The number of dropped changes. */
-            count?: number;
-        };
-        RunEnded: {
-            time?: string;
-            status?: components["schemas"]["RunStatus"];
-            /** @description Why the run ended. Human-readable; may be empty. */
-            reason?: string;
+        /** @description The lineage of a file or directory in up to 1,000 runs. */
+        GetLineageResponse: {
+            /** @description At most 1,000, starting at the content. Backward, a step is listed before those that produced its inputs. Forward, it is listed after them. */
+            steps?: components["schemas"]["LineageStep"][];
+            /** @description Set if there are older runs, which were not searched. */
+            nextPageToken?: string;
+            /** @description The search reached a limit, so steps may be missing. */
+            truncated?: boolean;
+            /** @description The file or directory, where it was first found. Absent if no run has it. */
+            artifact?: components["schemas"]["Artifact"];
+            /** @description Backward: the steps of other runs that produced the same content, as `RUN/STEP`. At most 1,000. */
+            otherProducers?: string[];
+            /** @description Forward: for each run and each other version of `path`, the first step that read it. */
+            otherVersions?: components["schemas"]["FileVersion"][];
+            /** @description Forward: the runs that had the file in their project, and steps that are not traced. */
+            untracedRuns?: string[];
         };
         GetMetricsRequest: {
             runId?: string;
@@ -1664,23 +800,509 @@ export interface components {
             /** @description In the order of the run log. */
             attempts?: components["schemas"]["AttemptMetrics"][];
         };
-        AttemptMetrics: {
-            /** @description The path of the step. */
-            step?: string;
-            /** @description 0 for a result that was taken from another run. */
+        GetNextRemovalRequest: {
+            workerId?: string;
+            /** @description The last removal that this worker has applied. The coordinator remembers it, so 0 also returns the next one. */
+            afterSequence?: number;
+        };
+        GetPipelineRequest: {
+            name?: string;
+            /** @description The partitions to return, as `FROM..TO`. Defaults to the latest 31. */
+            partitions?: string;
+        };
+        GetPipelineResponse: {
+            pipeline?: components["schemas"]["PipelineSummary"];
+            /** @description Newest first. */
+            versions?: components["schemas"]["PipelineVersion"][];
+            /** @description The values with which runs start. */
+            parameters?: components["schemas"]["NamedValue"][];
+            /** @description Oldest first. */
+            partitions?: components["schemas"]["PartitionStatus"][];
+            /** @description Newest first. */
+            backfills?: components["schemas"]["Backfill"][];
+            /** @description The runs that have started and not ended, oldest first. */
+            activeRuns?: string[];
+            /** @description The deployed pipelines that this one's success triggers. */
+            downstream?: string[];
+            /** @description Without partitions: the upstream pipelines whose success the next run waits for. */
+            waitingFor?: string[];
+            /** @description The parameters that the current version declares, and that a caller can set. Those with `is_bound`, the partition's and `scheduled_time`, are optional. */
+            declaredParameters?: components["schemas"]["Parameter"][];
+            /** @description The range of as many partitions before `partitions`, as `FROM..TO`; empty if there are none. By default, this is the range before the latest 31. */
+            olderPartitions?: string;
+            /** @description The same after `partitions`. */
+            newerPartitions?: string;
+        };
+        GetProgressRequest: {
+            runId?: string;
+            /** @description The maximum number of steps to return. The server also has its own limit. */
+            maxSteps?: number;
+        };
+        GetProgressResponse: {
+            summary?: components["schemas"]["RunSummary"];
+            steps?: components["schemas"]["StepProgress"][];
+            /** @description The number of top-level steps omitted from `steps`. */
+            omittedStepCount?: number;
+            /** @description A few of the maps that are running inside other steps, named by their paths. */
+            nestedMaps?: components["schemas"]["StepProgress"][];
+        };
+        GetQueueRequest: {
+            /** @description Counts steps with different time limits separately. */
+            groupByTimeLimit?: boolean;
+        };
+        GetQueueResponse: {
+            /** @description Sorted by number of steps, descending. */
+            groups?: components["schemas"]["QueuedSteps"][];
+        };
+        GetReproductionReportRequest: {
+            /** @description The run that ReproduceRun has started. */
+            runId?: string;
+        };
+        GetReproductionReportResponse: {
+            runId?: string;
+            originalRunId?: string;
+            verdict?: components["schemas"]["ReproductionVerdict"];
+            /** @description At most 1000 outputs of each result, in the order in which their steps ran. */
+            outputs?: components["schemas"]["ReproducedOutput"][];
+            /** @description The numbers of all outputs, by result. */
+            sameCount?: number;
+            differentCount?: number;
+            varyingCount?: number;
+            /** @description What could not be compared or restored; at most 1000. Those that prevent verification are first. */
+            caveats?: components["schemas"]["ReproductionCaveat"][];
+            /** @description The number of steps that ran. */
+            executedCount?: number;
+            /** @description The number of steps that kept their recorded results. */
+            replayedCount?: number;
+            /** @description With changes: the first project files that differ from those of the original. */
+            changedFiles?: string[];
+        };
+        GetRunLogRequest: {
+            runId?: string;
+            /** @description The path of a step, composite or frame; empty for the whole run. */
+            path?: string;
+            /** @description Keeps only this attempt of the step at `path`; 0 keeps all. */
             attempt?: number;
-            status?: components["schemas"]["AttemptStatus"];
-            /** @description The values in the step's `with` and the items of the maps around it, each as JSON. Files appear as their names, and Python objects and large values as descriptions. */
+        };
+        GetRunLogResponse: {
+            /** @description The next chunk of the document. Concatenate the chunks before parsing. */
+            json?: string;
+        };
+        GetRunRequest: {
+            runId?: string;
+        };
+        GetRunResponse: {
+            /** @description Always the first part. */
+            record?: components["schemas"]["RunRecord"];
+            /** @description The next chunk of the graph's canonical bytes. */
+            graph?: string;
+            /** @description The next entries of the history. */
+            entries?: components["schemas"]["RunLogEntries"];
+        };
+        GetSessionRequest: Record<string, never>;
+        GetSessionResponse: {
+            /** @description The name that is recorded with the caller's actions. */
+            name?: string;
+            /** @description The caller's role, such as `viewer`. Empty for the local user. */
+            role?: string;
+            source?: components["schemas"]["RunSource"];
+            /** @description For display: the name of the directory or file, or the address of the cluster; may be empty. */
+            location?: string;
+            /** @description True if the server is a coordinator, false if it is `dagmar ui`. */
+            isCoordinator?: boolean;
+            /** @description The methods of the web UI that the source has and the caller may use, such as `RunService/CancelRun`. */
+            methods?: string[];
+            /** @description The server's version of Dagmar. */
+            version?: string;
+        };
+        GetStatusRequest: Record<string, never>;
+        GetStatusResponse: {
+            /** @description The version of the coordinator binary. */
+            version?: string;
+            /** @description The cluster id, as it appears in member certificates. */
+            clusterId?: string;
+            /**
+             * Format: date-time
+             * @description When the coordinator started.
+             */
+            startTime?: string;
+            /** @description The index of the last applied Raft log entry. */
+            logIndex?: number;
+            /** @description The number of runs that have not ended. */
+            liveRunCount?: number;
+            /** @description The number of connected workers. */
+            readyWorkerCount?: number;
+            /** @description The number of workers that are disconnected, but not yet considered lost. */
+            disconnectedWorkerCount?: number;
+            /** @description The number of steps currently leased to workers. */
+            leaseCount?: number;
+        };
+        GetStepRequest: {
+            runId?: string;
+            /** @description The path of a step or a frame. */
+            path?: string;
+        };
+        GetStepResponse: {
+            summary?: components["schemas"]["RunSummary"];
+            /** @description Its status, times, attempts and outputs. */
+            row?: components["schemas"]["TimelineRow"];
+            kind?: components["schemas"]["StepKind"];
+            /** @description The step's `description`. */
+            description?: string;
+            /** @description For a task: its script, command line, function or notebook. */
+            command?: string;
+            /** @description Its other keys that are set, such as `timeout`, as they are written in a pipeline file. Nested keys have a dot, as in `env.STAGE`. At most 200. */
+            settings?: components["schemas"]["StepSetting"][];
+            /** @description The project files with its code, if they were recorded: the module of its function, or the scripts that it ran. At most 5. */
+            sources?: components["schemas"]["SourceFile"][];
+            /** @description The commit with which its last attempt ran; without an attempt, that of the run. */
+            code?: components["schemas"]["CodeIdentity"];
+            /** @description The parameters, artifacts and files that its last attempt used. At most 1,000. In a run with at most 2,000 steps, values and artifacts name their `producers`. */
+            inputs?: components["schemas"]["LineageItem"][];
+            /** @description The number of inputs omitted from `inputs`. */
+            omittedInputCount?: number;
+            /** @description Without a trace, only parameters and artifacts are known. */
+            traced?: boolean;
+            /** @description Absent if none was recorded. */
+            environment?: components["schemas"]["StepEnvironment"];
+            /** @description Absent unless the step has `cache` and has ended. */
+            cache?: components["schemas"]["CacheLookup"];
+            /** @description The decision that ended an approval step. */
+            approval?: components["schemas"]["ApprovalDecision"];
+            /** @description For a step of `type: run`: the run that it has started. */
+            childRunId?: string;
+            /** @description For a failed task: the line of its output that best describes the error. */
+            errorLine?: string;
+        };
+        GetStoreRequest: Record<string, never>;
+        GetStoreResponse: {
+            /** @description `s3://BUCKET/PREFIX` or `file:///DIRECTORY`. If empty, all blobs go through this service. */
+            url?: string;
+            /** @description The content of the store's `dagmar-store` object. If it differs or is missing on a host, the URL refers to a different store there. */
+            storeId?: string;
+        };
+        GetTimelineRequest: {
+            runId?: string;
+            /** @description The path of a composite or frame, to return its contents, or of a single step, to return it with its parameters and outputs. Empty for the top-level steps. */
+            path?: string;
+            /** @description Returns only rows with one of these statuses; any status if empty. */
+            statuses?: components["schemas"]["NodeStatus"][];
+            /** @description The maximum number of rows to return: 200 by default, at most 1,000. */
+            pageSize?: number;
+            /** @description The number of rows to skip. */
+            offset?: number;
+            /** @description Returns failed rows first, then critical ones, then all others in their usual order. */
+            failedFirst?: boolean;
+            /** @description Returns the row of the composite or frame at `path` instead of its contents. */
+            onlySelf?: boolean;
+        };
+        GetTimelineResponse: {
+            summary?: components["schemas"]["RunSummary"];
+            rows?: components["schemas"]["TimelineRow"][];
+            /** @description The number of matching rows on all pages. */
+            totalSize?: number;
+        };
+        GetUploadOffsetRequest: {
+            /** @description The SHA-256 of the whole blob. */
+            digest?: string;
+        };
+        GetUploadOffsetResponse: {
+            /** @description The offset at which PutBlobParts can continue. */
+            offset?: number;
+        };
+        HandshakeRequest: {
+            /** @description The caller and its own address. The callee's list may be out of date. */
+            caller?: components["schemas"]["PeerAddress"];
+        };
+        HandshakeResponse: {
+            /** @description A random id of this process, by which a coordinator recognizes its own address. */
+            instanceId?: string;
+            /** @description The id of the responding member, which is derived from its storage id. */
+            replicaId?: number;
+            /** @description Empty if the member does not belong to a cluster yet. */
+            clusterId?: string;
+            members?: components["schemas"]["PeerAddress"][];
+            /** @description Whether its disk is nearly full, in which case another member should lead. */
+            lowDiskSpace?: boolean;
+            /** @description The address for clients and workers, if it differs from the one for coordinators. */
+            publicAddress?: string;
+            /** @description Recent checksums of its state, which members compare. */
+            stateChecksums?: components["schemas"]["StateChecksum"][];
+            /** @description Why it cannot use the shared store, in which case another member should lead. Empty if it can. */
+            storeError?: string;
+            /** @description Its clock, in microseconds since the Unix epoch. */
+            clockMicros?: number;
+            /** @description The highest rule level that its binary supports. */
+            ruleLevel?: number;
+        };
+        /** @description The digests that identify one container image. */
+        ImageDigests: {
+            digests?: string[];
+        };
+        /** @description An item, branch or iteration of a composite. */
+        Item: {
+            /** @description The path of the frame, such as `each[3]`. */
+            path?: string;
+            label?: string;
+            status?: components["schemas"]["NodeStatus"];
+            /**
+             * @description Absent until the item has ended.
+             * @example 1.5s
+             */
+            duration?: string;
+            /** @description The values that distinguish it from other items, each as JSON. */
             argumentsJson?: {
                 [key: string]: string;
             };
-            /** @description Sorted by name. */
-            metrics?: components["schemas"]["Metric"][];
-            /** @description If true, this has only the first points, and the next element continues the same attempt. That never happens with `max_points`. */
-            hasMore?: boolean;
-            /** @description Why the attempt's log could not be read, so that values may be missing. */
+            /** @description The last value of each metric of its steps, as JSON. */
+            metricsJson?: {
+                [key: string]: string;
+            };
+            /** @description The path of its failed step, or else of its only step; otherwise empty. */
+            step?: string;
+            /** @description The error line of its failed step, or how that step failed. */
             error?: string;
+            /** @description Whether all of its tasks were cache hits. */
+            isCached?: boolean;
         };
+        JoinRequest: {
+            /** @description A join token from CreateToken. */
+            token?: string;
+            /** @description A PKCS #10 request in DER. Only its public key is used. */
+            signingRequest?: string;
+            /** @description The user's name. Workers are assigned one by the coordinator. */
+            name?: string;
+        };
+        JoinResponse: {
+            /** @description The member's X.509 certificate, in PEM. */
+            certificate?: string;
+            /** @description The certificate of the cluster's certificate authority, whose hash is in the token. */
+            caCertificate?: string;
+        };
+        /** @description A cache entry with its key. */
+        KeyedCacheEntry: {
+            /** @description A SHA-256. */
+            key?: string;
+            /** @description A list of traces, in its stored form with a checksum. */
+            entry?: string;
+        };
+        /** @description A key and a value that describe a worker, and that steps can require. */
+        Label: {
+            key?: string;
+            value?: string;
+        };
+        /** @description An input or an output of a step. */
+        LineageItem: {
+            kind?: components["schemas"]["LineageItemKind"];
+            /** @description A path, or the name of a parameter or a package. */
+            name?: string;
+            /** @description Set for a file or a directory. */
+            artifact?: components["schemas"]["Artifact"];
+            /** @description The JSON of a value, truncated to 200 characters, the version of a package, or a count of files. */
+            value?: string;
+            /** @description The steps that produced an input, as `RUN/STEP`, at most 10. Empty for a raw input. */
+            producers?: string[];
+        };
+        /**
+         * @description What a LineageItem is.
+         * @enum {string}
+         */
+        LineageItemKind: "LINEAGE_ITEM_KIND_UNSPECIFIED" | "LINEAGE_ITEM_KIND_PROJECT_FILE" | "LINEAGE_ITEM_KIND_EXTERNAL_FILE" | "LINEAGE_ITEM_KIND_ARTIFACT" | "LINEAGE_ITEM_KIND_DATA" | "LINEAGE_ITEM_KIND_VALUE" | "LINEAGE_ITEM_KIND_METRIC" | "LINEAGE_ITEM_KIND_CREDENTIAL_FILE" | "LINEAGE_ITEM_KIND_PACKAGE" | "LINEAGE_ITEM_KIND_SYSTEM" | "LINEAGE_ITEM_KIND_NETWORK";
+        /** @description A step in the lineage of a file. */
+        LineageStep: {
+            runId?: string;
+            /** @description The path of the step. Empty for the input parameters of the run. */
+            step?: string;
+            /** @description Backward: all inputs. Forward: those that come from the file. */
+            inputs?: components["schemas"]["LineageItem"][];
+            /** @description Backward: the outputs that lead to the file. Forward: all outputs. */
+            outputs?: components["schemas"]["LineageItem"][];
+            /** @description The number of inputs and outputs that are not listed. */
+            omittedItemCount?: number;
+            /** @description Without a trace, only parameters and artifacts are known. */
+            traced?: boolean;
+            /** @description For a cache hit, the step that computed the result, as `RUN/STEP`. */
+            cachedFrom?: string;
+            /** @description The hash of the code snapshot, in hexadecimal; empty if there is none. */
+            snapshot?: string;
+            /** @description The git commit; empty if there is none. */
+            commit?: string;
+            /** @description The code differed from the commit. */
+            uncommittedChanges?: boolean;
+        };
+        ListArtifactsRequest: {
+            /** @description Its path may be a glob pattern. */
+            selector?: components["schemas"]["ArtifactSelector"];
+            /** @description Lists all files, links and empty directories, instead of one level. */
+            recursive?: boolean;
+        };
+        /** @description One page of a listing. A page can be empty without being the last. */
+        ListArtifactsResponse: {
+            /** @description In the order of their paths. */
+            artifacts?: components["schemas"]["Artifact"][];
+        };
+        ListAttentionItemsRequest: Record<string, never>;
+        ListAttentionItemsResponse: {
+            /** @description At most 20 of each kind, newest first. */
+            items?: components["schemas"]["AttentionItem"][];
+            /** @description The number of items omitted from `items`. */
+            omittedCount?: number;
+        };
+        ListBackfillsRequest: {
+            /** @description Empty for the backfills of all pipelines. */
+            pipeline?: string;
+        };
+        ListBackfillsResponse: {
+            backfills?: components["schemas"]["Backfill"][];
+        };
+        ListFailuresRequest: {
+            runId?: string;
+            /** @description 10 by default, at most 100. */
+            pageSize?: number;
+        };
+        ListFailuresResponse: {
+            failures?: components["schemas"]["StepFailure"][];
+            /** @description The number of failed steps, including those that are not listed. */
+            totalSize?: number;
+        };
+        ListItemsRequest: {
+            runId?: string;
+            /** @description The path of a composite. */
+            path?: string;
+            /** @description `index`, `duration`, `argument.NAME` or `metric.NAME`. Items without that value come last. By default failed items are first, then running ones, then all others by index. */
+            orderBy?: string;
+            descending?: boolean;
+            /** @description Only items with one of these statuses; any status if empty. */
+            statuses?: components["schemas"]["NodeStatus"][];
+            /** @description 50 by default, at most 1,000. */
+            pageSize?: number;
+            /** @description The number of items to skip. */
+            offset?: number;
+        };
+        ListItemsResponse: {
+            items?: components["schemas"]["Item"][];
+            /** @description The number of matching items on all pages. Items that have not started are not listed. */
+            totalSize?: number;
+            /** @description All items of the composite by status, including those that have not started. */
+            counts?: components["schemas"]["NodeCounts"];
+            /** @description The names of the arguments of all items. At most 20. */
+            argumentNames?: string[];
+            /** @description The names of the metrics of all items, sorted. At most 50. */
+            metricNames?: string[];
+        };
+        ListMembersRequest: Record<string, never>;
+        ListMembersResponse: {
+            /** @description Empty for a single coordinator. */
+            members?: components["schemas"]["Coordinator"][];
+        };
+        ListPipelineOverviewsRequest: {
+            /** @description Only pipelines whose name contains this text, ignoring case. */
+            search?: string;
+            /** @description 50 by default, at most 200. */
+            pageSize?: number;
+            /** @description The `next_page_token` of the previous page. */
+            pageToken?: string;
+        };
+        ListPipelineOverviewsResponse: {
+            pipelines?: components["schemas"]["PipelineOverview"][];
+            /** @description Empty on the last page. */
+            nextPageToken?: string;
+            /** @description The number of matching pipelines on all pages. */
+            totalSize?: number;
+        };
+        ListPipelinesRequest: {
+            /** @description Defaults to 1,000, which is also the maximum. */
+            pageSize?: number;
+            /** @description The `next_page_token` of the previous page. */
+            pageToken?: string;
+        };
+        ListPipelinesResponse: {
+            pipelines?: components["schemas"]["PipelineSummary"][];
+            /** @description Empty on the last page. */
+            nextPageToken?: string;
+        };
+        ListPoolsRequest: Record<string, never>;
+        ListPoolsResponse: {
+            /** @description Sorted by name. */
+            pools?: components["schemas"]["Pool"][];
+        };
+        ListRunsRequest: {
+            /** @description The maximum number of runs to return: 100 by default, at most 1,000. A shorter page is not necessarily the last. */
+            pageSize?: number;
+            /** @description `next_page_token` of the previous page. */
+            pageToken?: string;
+            /** @description Runs with one of these statuses; any status if empty. */
+            statuses?: components["schemas"]["RunStatus"][];
+            /** @description Runs of this pipeline, exactly as in `RunSummary.pipeline`. */
+            pipeline?: string;
+            /** @description Runs with this tag. */
+            tag?: string;
+            /**
+             * Format: date-time
+             * @description Runs that started at or after this time.
+             */
+            since?: string;
+            /**
+             * Format: date-time
+             * @description Runs that started before this time.
+             */
+            until?: string;
+            /** @description Runs in one of these states; any state if empty. */
+            states?: components["schemas"]["RunState"][];
+            /** @description Runs whose id, pipeline, tag or partition contains this text, ignoring case. */
+            search?: string;
+            /** @description Runs that started with these parameters. Each value is written as in `-p name=value`. */
+            parameters?: {
+                [key: string]: string;
+            };
+            /** @description Also returns the initial parameters of each run. */
+            includeParameters?: boolean;
+            /** @description Lets `pipeline` also match a pipeline's file name, with or without the extension. */
+            matchFileNames?: boolean;
+        };
+        ListRunsResponse: {
+            runs?: components["schemas"]["RunSummary"][];
+            /** @description Pass this as `page_token` to get the next page. Empty on the last page. */
+            nextPageToken?: string;
+            /** @description With `include_parameters`: the parameters of `runs`, by run id. */
+            parameters?: {
+                [key: string]: components["schemas"]["RunParameters"];
+            };
+        };
+        ListWorkersRequest: Record<string, never>;
+        ListWorkersResponse: {
+            workers?: components["schemas"]["WorkerSummary"][];
+        };
+        /** @description Gaps in the output of an attempt. */
+        LogEnd: {
+            /** @description Bytes that were discarded because the output exceeded its limit. */
+            droppedBytes?: number;
+            /** @description The worker died, so the end of the output may be missing. */
+            isTruncated?: boolean;
+        };
+        /** @description A byte range in a worker's log segments. */
+        LogRange: {
+            /** @description The number of the segment file. */
+            segment?: number;
+            offset?: number;
+            length?: number;
+            /** @description Bytes that were discarded because the output exceeded its limit. */
+            droppedBytes?: number;
+            /** @description Identifies the attempt's chunks. The range may also contain those of other attempts. */
+            fence?: number;
+        };
+        /** @description Failed or cancelled tasks that a user declares to have succeeded. */
+        MarkSucceeded: {
+            /** @description Required. The paths of the steps. */
+            steps?: string[];
+            /** @description Their outputs as text, which is parsed as the types in `returns`. A step with `returns` gets the values that it declares, all of which are required. Any other step gets all values. */
+            outputs?: {
+                [key: string]: string;
+            };
+            /** @description Required. At most 1 KiB. */
+            reason?: string;
+        };
+        /** @description The values of one metric. NaN and infinity are the JSON strings "NaN", "Infinity" and "-Infinity". */
         Metric: {
             name?: string;
             /** @description The value that was recorded last, as JSON. */
@@ -1690,14 +1312,339 @@ export interface components {
             /** @description In the order in which they were recorded. */
             points?: components["schemas"]["MetricPoint"][];
         };
+        /** @description One value of a metric. */
         MetricPoint: {
             /** @description The position that the step reported, such as an epoch. */
             step?: number;
+            /** Format: date-time */
             time?: string;
             /** @description The value, as JSON. */
             valueJson?: string;
             /** @description The number of values that were recorded before this one. */
             index?: number;
+        };
+        /** @description A parameter, or another output of a step. Values of different kinds may have the same name. */
+        NamedValue: {
+            name?: string;
+            /** @description The value as JSON, formatted like Python's `json.dumps`. */
+            json?: string;
+            kind?: components["schemas"]["OutputKind"];
+            /** @description For a step's output: a map keeps only the value of its last item, instead of collecting a list. */
+            exported?: boolean;
+        };
+        /** @description The number of steps in a run or a composite, by status. `success` and `fail` nodes are not counted. */
+        NodeCounts: {
+            waiting?: number;
+            active?: number;
+            succeeded?: number;
+            failed?: number;
+            skipped?: number;
+            cancelled?: number;
+        };
+        /** @description The record of one step. A step in a map has one record for each item. */
+        NodeRecord: {
+            /** @description The path, such as `train` or `each[3].fit`. */
+            path?: string;
+            status?: components["schemas"]["NodeStatus"];
+            /** @description Why the node was skipped, or failed without an attempt. */
+            reason?: string;
+            attempts?: components["schemas"]["AttemptRecord"][];
+            /** @description The index of the Raft log entry that ended the step. */
+            endIndex?: number;
+            /** @description The parameters, artifacts and metrics that the step produced. */
+            outputs?: components["schemas"]["NamedValue"][];
+            /** @description For a composite: the number of items, branches or iterations. */
+            frameCount?: number;
+            /** @description The decision that ended an approval step. */
+            approval?: components["schemas"]["ApprovalDecision"];
+        };
+        /**
+         * @description Status of a node or a frame.
+         * @enum {string}
+         */
+        NodeStatus: "NODE_STATUS_UNSPECIFIED" | "NODE_STATUS_WAITING" | "NODE_STATUS_READY" | "NODE_STATUS_LEASED" | "NODE_STATUS_SUCCEEDED" | "NODE_STATUS_FAILED" | "NODE_STATUS_SKIPPED" | "NODE_STATUS_CANCELLED";
+        /** @description The destination of a run's notifications. */
+        NotifierConfig: {
+            /** @description Required. The webhook or plugin to notify. */
+            target?: components["schemas"]["ServiceTarget"];
+            /** @description Sends no notification when the run succeeds. */
+            failuresOnly?: boolean;
+        };
+        /**
+         * @description What a NamedValue holds.
+         * @enum {string}
+         */
+        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_METRIC" | "OUTPUT_KIND_CODE_IDENTITY" | "OUTPUT_KIND_FILE_REQUEST" | "OUTPUT_KIND_UNSTORED_FILES" | "OUTPUT_KIND_CACHE_STATUS" | "OUTPUT_KIND_TRACE" | "OUTPUT_KIND_ENVIRONMENT" | "OUTPUT_KIND_METRIC_SERIES" | "OUTPUT_KIND_SUCCESS_MARK";
+        /** @description Where a small file is in a blob that holds many. Download the blob with BlobService.GetBlobs. */
+        PackLocation: {
+            /** @description The hash of the blob, in hexadecimal. */
+            sha256?: string;
+            /** @description The size of the blob in bytes. */
+            size?: number;
+            /** @description The position of the file's first byte. */
+            offset?: number;
+        };
+        /** @description A declared parameter of a pipeline. */
+        Parameter: {
+            name?: string;
+            kind?: components["schemas"]["ParameterKind"];
+            /** @description The default value, as canonical JSON. */
+            default?: string;
+            description?: string;
+            /** @description The allowed values, as canonical JSON; empty if all values of the type are allowed. */
+            choices?: string[];
+            /** @description Whether `partition` or `on` declares the parameter. */
+            isImplicit?: boolean;
+            /** @description Whether the value comes from the run's partition or scheduled time. */
+            isBound?: boolean;
+        };
+        /** @enum {string} */
+        ParameterKind: "PARAMETER_KIND_UNSPECIFIED" | "PARAMETER_KIND_ANY" | "PARAMETER_KIND_BOOLEAN" | "PARAMETER_KIND_INTEGER" | "PARAMETER_KIND_NUMBER" | "PARAMETER_KIND_STRING" | "PARAMETER_KIND_LIST" | "PARAMETER_KIND_OBJECT" | "PARAMETER_KIND_FILE" | "PARAMETER_KIND_DIR" | "PARAMETER_KIND_DATE" | "PARAMETER_KIND_DATETIME";
+        /** @description A step that starts another run and waits for its first generation. */
+        ParentRun: {
+            /** @description The run to which the step belongs. */
+            runId?: string;
+            /** @description The dot path of the step. */
+            step?: string;
+            /** @description The number of runs above the child; at least 1. */
+            depth?: number;
+            /** @description Internal: the number of the parent in the coordinator's state. */
+            runNumber?: number;
+            /** @description Internal: the row of the step. */
+            row?: number;
+            /** @description Internal: the request of the step that the child fulfils. */
+            ticket?: number;
+        };
+        /** @description An hour, day, week or month that a run is for. */
+        Partition: {
+            /** @description The value of its parameter, such as `2026-12-01`. */
+            key?: string;
+            /** @description The number of periods since 1970. */
+            number?: number;
+            /** Format: date-time */
+            startTime?: string;
+            /**
+             * Format: date-time
+             * @description The start of the next partition.
+             */
+            endTime?: string;
+        };
+        /** @enum {string} */
+        PartitionState: "PARTITION_STATE_UNSPECIFIED" | "PARTITION_STATE_MISSING" | "PARTITION_STATE_WAITING" | "PARTITION_STATE_QUEUED" | "PARTITION_STATE_RUNNING" | "PARTITION_STATE_SUCCEEDED" | "PARTITION_STATE_FAILED" | "PARTITION_STATE_CANCELLED";
+        /** @description The latest state of one partition. */
+        PartitionStatus: {
+            key?: string;
+            state?: components["schemas"]["PartitionState"];
+            /** @description Its latest run, if it has one. */
+            run?: components["schemas"]["PipelineRun"];
+            /** @description The conditions under `on` that do not hold yet: `schedule`, `objects` or `success of NAME`. */
+            waitingFor?: string[];
+        };
+        PausePipelineRequest: {
+            name?: string;
+            /** @description False resumes the pipeline. */
+            paused?: boolean;
+        };
+        PausePipelineResponse: {
+            pipeline?: components["schemas"]["PipelineSummary"];
+        };
+        PauseRunRequest: {
+            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
+            requestId?: string;
+            runId?: string;
+            /** @description Resumes the run instead of pausing it. */
+            resume?: boolean;
+            /** @description The user who pauses it, for the run log. */
+            user?: string;
+        };
+        PauseRunResponse: Record<string, never>;
+        PeerAddress: {
+            replicaId?: number;
+            /** @description Empty if unknown. */
+            address?: string;
+        };
+        /** @description A pipeline with its latest runs. */
+        PipelineOverview: {
+            /** @description As in `RunSummary.pipeline`. */
+            name?: string;
+            /** @description Absent if the pipeline is not deployed. */
+            deployment?: components["schemas"]["PipelineSummary"];
+            /** @description At most 30, newest first by their first submission. */
+            runs?: components["schemas"]["RunSummary"][];
+        };
+        /** @description A run of a deployed pipeline. */
+        PipelineRun: {
+            runId?: string;
+            status?: components["schemas"]["RunStatus"];
+            version?: number;
+            /** Format: date-time */
+            submitTime?: string;
+        };
+        /** @description A deployed pipeline in a list of pipelines. */
+        PipelineSummary: {
+            name?: string;
+            description?: string;
+            /** @description The current version. */
+            version?: components["schemas"]["PipelineVersion"];
+            /** @description The user who has paused the pipeline; empty if it is not paused. */
+            pausedBy?: string;
+            /** @description The cron expression of `on.schedule`. */
+            cron?: string;
+            /** @description The IANA time zone of `cron`, or else of the partitions. */
+            timeZone?: string;
+            /**
+             * Format: date-time
+             * @description When the schedule is next due. Absent while the pipeline is paused.
+             */
+            nextRunTime?: string;
+            /** @description The pipelines of `on.success`. */
+            upstream?: string[];
+            /** @description The prefix of `on.objects`. */
+            objects?: string;
+            /** @description The name of the partition's parameter; empty without partitions. */
+            partitionName?: string;
+            /** @description `hour`, `day`, `week` or `month`. */
+            partitionPeriod?: string;
+            maxRuns?: number;
+            /** @example 1.5s */
+            deadline?: string;
+            /** @description The number of runs that have started and not ended. */
+            activeRuns?: number;
+            /** @description The number of runs that are due or created, and wait for their turn. */
+            queuedRuns?: number;
+            /** @description The run that was created last. */
+            lastRun?: components["schemas"]["PipelineRun"];
+            /** @description Why runs cannot start or objects cannot be listed at the moment. */
+            errors?: string[];
+            /** @description The key of the first partition. */
+            firstPartition?: string;
+            /** @description The IANA time zone of the partitions. */
+            partitionTimeZone?: string;
+        };
+        /** @description An immutable version of a deployed pipeline. */
+        PipelineVersion: {
+            /** @description Counts from 1. */
+            number?: number;
+            /** Format: date-time */
+            createTime?: string;
+            author?: components["schemas"]["Submitter"];
+            /** @description The git commit; empty if there is none. */
+            commit?: string;
+            /** @description Whether the project had changes that the commit lacks. */
+            isDirty?: boolean;
+            /** @description Where the pipeline comes from, such as a repository. */
+            project?: string;
+            /** @description The pipeline file within the project. */
+            file?: string;
+        };
+        PlanRunRequest: {
+            /** @description The submission to plan. Its `transferred` field is ignored. */
+            submission?: components["schemas"]["SubmitRunRequest"];
+        };
+        PlanRunResponse: {
+            plan?: components["schemas"]["RunPlan"];
+        };
+        /** @description The plan for one task, across all map items and loop iterations that contain it. */
+        PlannedStep: {
+            /** @description A step path with `[*]` for the items of maps and the iterations of loops. */
+            path?: string;
+            action?: components["schemas"]["StepAction"];
+            /** @description The number of instances that reuse a successful result. */
+            reusedCount?: number;
+            /** @description The number of instances of the earlier run that run again. */
+            rerunCount?: number;
+            /** @description Human-readable reasons for `action`. */
+            reasons?: string[];
+            /** @description For a dry run on a cluster: the first 100 workers that meet the task's requirements, by name. */
+            workers?: string[];
+            /** @description For a dry run on a cluster: the number of workers that meet the task's requirements. */
+            eligibleWorkerCount?: number;
+        };
+        /** @description A pool and its current use. */
+        Pool: {
+            name?: string;
+            /** @description The number of slots. Absent if steps use the pool, but it is not defined. */
+            size?: number;
+            /** @description The slots in use. Exceeds `size` for a while after the pool has shrunk. */
+            usedCount?: number;
+            /** @description The steps that are ready and have no slot yet. Absent for the pools of a directory. */
+            waitingCount?: number;
+            /** @description At most 100 of the steps that hold a slot, as `RUN/STEP`. */
+            holders?: string[];
+        };
+        /** @description How the steps before a failure handler or a finalizer ended. */
+        PrecedingSteps: {
+            /** @description `succeeded`, `failed` or `cancelled`. */
+            state?: string;
+            /** @description The first failures, as a JSON list of objects. */
+            failuresJson?: string;
+        };
+        PutCacheEntriesRequest: {
+            /** @description The lease number of the attempt. */
+            fence?: number;
+            /** @description What to put in front of each entry. */
+            entries?: components["schemas"]["KeyedCacheEntry"][];
+        };
+        PutCacheEntriesResponse: Record<string, never>;
+        PutCheckpointRequest: {
+            /** @description The SHA-256 of the step and its inputs. */
+            key?: string;
+            /** @description The lease number of the attempt. The request is ignored if the recorded checkpoint has a higher one. */
+            fence?: number;
+            /** @description The SHA-256 of the blob that lists the checkpoint's files. Empty if the step no longer needs them. */
+            digest?: string;
+            /** @description The step's run. The files are deleted with it. */
+            runId?: string;
+        };
+        PutCheckpointResponse: Record<string, never>;
+        /** @description A pipeline in a Python program, and how the steps of a run import that program. */
+        PythonPipeline: {
+            /** @description Its name in the program. Before the program is loaded, it is empty for the main pipeline. */
+            name?: string;
+            /** @description The name of the program's module; empty if no step calls one of its functions. */
+            module?: string;
+            /** @description The `DAGMAR_PYTHONPATH` of the steps; absent until the pipeline is compiled. */
+            searchPath?: string;
+        };
+        /** @description Steps with identical requirements that would start immediately if there were enough workers. */
+        QueuedSteps: {
+            stepCount?: number;
+            /** @description The CPUs that each step needs, in thousandths. */
+            cpuMillis?: number;
+            /** @description Memory in bytes, GPUs, and custom resources. */
+            resources?: components["schemas"]["ResourceAmount"][];
+            /** @description Labels that the worker must have. */
+            labels?: components["schemas"]["Label"][];
+            /**
+             * @description The longest time limit among them; absent if any step has none.
+             * @example 1.5s
+             */
+            timeLimit?: string;
+            /** @description Workers that could run these steps, but are busy with others. */
+            busyWorkerCount?: number;
+            /** @description Workers that lack the resources even when idle. */
+            undersizedWorkerCount?: number;
+            /** @description Workers without these labels. */
+            unlabeledWorkerCount?: number;
+            /** @description Workers that accept no steps because they are draining. */
+            drainingWorkerCount?: number;
+            /** @description Workers that are out of contact. */
+            disconnectedWorkerCount?: number;
+            /** @description Workers that accept no steps because they are unhealthy. */
+            unhealthyWorkerCount?: number;
+        };
+        ReadArtifactRequest: {
+            selector?: components["schemas"]["ArtifactSelector"];
+            /** @description The position of the first byte. */
+            offset?: number;
+            /** @description The maximum number of bytes; absent for the rest of the file. */
+            length?: number;
+        };
+        ReadArtifactResponse: {
+            /** @description The file. Only the first message has it. */
+            artifact?: components["schemas"]["Artifact"];
+            /** @description The next chunk of its content. */
+            data?: string;
         };
         ReadLogsRequest: {
             runId?: string;
@@ -1725,7 +1672,10 @@ export interface components {
             data?: string;
             /** @description Set on the last message of an attempt. */
             end?: components["schemas"]["LogEnd"];
-            /** @description When the data was written. Absent in logs from versions that did not store it. */
+            /**
+             * Format: date-time
+             * @description When the data was written. Absent in logs from versions that did not store it.
+             */
             time?: string;
             /** @description Bytes omitted immediately before `data`, because the output exceeded its limit. */
             omittedBytes?: number;
@@ -1734,12 +1684,51 @@ export interface components {
             /** @description True if `data` is not output, but stored metrics. They do not count in offsets. */
             isMetrics?: boolean;
         };
-        LogEnd: {
-            /** @description Bytes that were discarded because the output exceeded its limit. */
-            droppedBytes?: number;
-            /** @description The worker died, so the end of the output may be missing. */
-            isTruncated?: boolean;
+        /**
+         * @description How a Cause relates to the first step whose results differ.
+         * @enum {string}
+         */
+        Relevance: "RELEVANCE_UNSPECIFIED" | "RELEVANCE_INPUT" | "RELEVANCE_CANDIDATE" | "RELEVANCE_UNRELATED";
+        Removal: {
+            /** @description Increases with each removal; 0 if there are no more. */
+            sequence?: number;
+            /** @description The fences of the attempts whose output must be deleted. */
+            fences?: number[];
+            /** @description The SHA-256 digests of files that no run references any more. */
+            digests?: string[];
+            /**
+             * Format: date-time
+             * @description No output of these attempts is older.
+             */
+            earliestOutputTime?: string;
+            /**
+             * Format: date-time
+             * @description Output from before this time belongs to expired runs.
+             */
+            outputCutoffTime?: string;
         };
+        RemoveCoordinatorRequest: {
+            /** @description The coordinator to remove, from ListMembers. */
+            replicaId?: number;
+        };
+        RemoveCoordinatorResponse: Record<string, never>;
+        RemoveMemberRequest: {
+            /** @description The name in the member's certificate, such as `anna@laptop`. */
+            name?: string;
+        };
+        RemoveMemberResponse: Record<string, never>;
+        RemovePipelineRequest: {
+            name?: string;
+        };
+        RemovePipelineResponse: {
+            /** @description For example, that other pipelines wait for this one. */
+            warnings?: string[];
+        };
+        RemovePoolRequest: {
+            name?: string;
+        };
+        RemovePoolResponse: Record<string, never>;
+        /** @description Set exactly one of `run_ids` and `policy`. */
         RemoveRunsRequest: {
             /** @description The runs to remove. If any of them has not ended, nothing is removed. */
             runIds?: string[];
@@ -1747,22 +1736,6 @@ export interface components {
             policy?: components["schemas"]["RetentionPolicy"];
             /** @description Returns the selected runs without removing them. */
             dryRun?: boolean;
-        };
-        RetentionPolicy: {
-            /** @description Runs with one of these statuses; any status if empty. */
-            statuses?: components["schemas"]["RunStatus"][];
-            /** @description Runs of this pipeline: its name, or its file name with or without the extension. */
-            pipeline?: string;
-            /** @description Runs with this tag. */
-            tag?: string;
-            /** @description Runs that were submitted at or after this time. */
-            submittedSince?: string;
-            /** @description Runs that ended before this time. */
-            endedBefore?: string;
-            /** @description Keeps this many of the newest runs that match the filters above. */
-            keepCount?: number;
-            /** @description Keeps the newest matching runs that fit in this size, including their logs and files. With `keep_count`, the limit that keeps more runs applies. Without it, a size that would keep no run is rejected. */
-            keepBytes?: number;
         };
         RemoveRunsResponse: {
             /** @description The selected runs, sorted by id. */
@@ -1774,112 +1747,490 @@ export interface components {
             /** @description Errors that left data behind, one line each. */
             warnings?: string[];
         };
-        CollectGarbageRequest: {
-            /** @description Required. Blobs that were stored or used within this time are kept. */
-            gracePeriod?: string;
-            /** @description Counts the blobs without deleting them. */
-            dryRun?: boolean;
+        RemoveWorkerRequest: {
+            /** @description The worker, from ListWorkers. */
+            workerId?: string;
         };
-        CollectGarbageResponse: {
-            /** @description The number of blobs that were deleted, or would be in a dry run. */
-            blobCount?: number;
-            /** @description The total size of those blobs. */
-            sizeBytes?: number;
-            /** @description Added to the grace period, because a shared store does not record every use of a blob. */
-            addedGracePeriod?: string;
+        RemoveWorkerResponse: Record<string, never>;
+        RenewCertificateRequest: {
+            /** @description A PKCS #10 request in DER. Only its public key is used. */
+            signingRequest?: string;
         };
-        EstimateEndTimeRequest: {
+        RenewCertificateResponse: {
+            /** @description The new X.509 certificate, in PEM. */
+            certificate?: string;
+            /** @description The certificate of the cluster's certificate authority, in PEM. */
+            caCertificate?: string;
+        };
+        /** @description Consecutive frames of a composite that had the same result, stored once. */
+        RepeatedFrames: {
+            /** @description Path of the composite. */
+            composite?: string;
+            /** @description The index of the first of these frames. */
+            firstIndex?: number;
+            /** @description The number of frames. */
+            count?: number;
+            /** @description One label per frame, or none at all. */
+            labels?: string[];
+            status?: components["schemas"]["NodeStatus"];
+            /** @description The nodes of one frame; their paths are relative to it. */
+            nodes?: components["schemas"]["NodeRecord"][];
+        };
+        /** @description A snapshot that was used until a retry or a resume replaced it. */
+        ReplacedSnapshot: {
+            /**
+             * Format: date-time
+             * @description Required. Attempts that started up to this time ran in the snapshot.
+             */
+            until?: string;
+            /** @description The tree of the snapshot; absent if the project was not recorded. */
+            snapshot?: components["schemas"]["Digest"];
+            /** @description The files of the next snapshot that were last changed while an attempt was running. */
+            writtenPaths?: string[];
+            /** @description False if steps may also have written any other file in which the next snapshot differs. */
+            hasAllWrites?: boolean;
+        };
+        ReproduceRunRequest: {
+            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
+            requestId?: string;
+            /** @description The run to reproduce. */
+            originalRunId?: string;
+            /** @description The id of the new run. */
             runId?: string;
+            /** @description If `run_id` is already in use, adds a suffix to it instead of failing. */
+            runIdGenerated?: boolean;
+            /** @description Also runs steps with `idempotent: false`. By default they keep their recorded results. */
+            runNonIdempotent?: boolean;
+            /** @description A newer pipeline and code, with the parameters of the original. Only its affected steps with `cache: true` run. Its ids are ignored. */
+            changes?: components["schemas"]["SubmitRunRequest"];
+            /** @description Patterns of project files that are taken from the original instead of from `changes`. */
+            recordedInputs?: string[];
+            /** @description Lets steps replace the results that the original has left outside the project. */
+            overwrite?: boolean;
         };
-        EstimateEndTimeResponse: {
-            /** @description The start of the range in which the run is likely to end, based on earlier runs that took at least as long. Absent if the run has ended, if too few earlier runs succeeded, or if it has already taken longer than all of them. */
-            earliestTime?: string;
-            /** @description The end of that range. */
-            latestTime?: string;
-            /** @description The number of earlier runs that the estimate is based on; 0 if there is no estimate. */
-            runCount?: number;
-            /** @description The duration of the longest earlier run, if this run has already exceeded it. */
-            longestDuration?: string;
-        };
-        /** @enum {string} */
-        PartitionState: "PARTITION_STATE_UNSPECIFIED" | "PARTITION_STATE_MISSING" | "PARTITION_STATE_WAITING" | "PARTITION_STATE_QUEUED" | "PARTITION_STATE_RUNNING" | "PARTITION_STATE_SUCCEEDED" | "PARTITION_STATE_FAILED" | "PARTITION_STATE_CANCELLED";
-        /** @enum {string} */
-        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED";
-        /** @enum {string} */
-        BackfillState: "BACKFILL_STATE_UNSPECIFIED" | "BACKFILL_STATE_RUNNING" | "BACKFILL_STATE_PAUSED" | "BACKFILL_STATE_CANCELLED" | "BACKFILL_STATE_FINISHED";
-        DeployPipelineRequest: {
-            /** @description Defaults to the `name` in the pipeline. */
-            name?: string;
-            /** @description Required. What each run starts from. Parameters may be missing; `run_id` is ignored. */
-            submission?: components["schemas"]["SubmitRunRequest"];
-            /** @description Parameters that an earlier deployment has set, and that get their defaults again. The others keep their values unless the submission sets them. */
-            unsetParameters?: string[];
-            /** @description Allows replacing a pipeline of the same name that comes from another git repository. */
-            replace?: boolean;
-            /** @description Only reports the changes. */
-            dryRun?: boolean;
-        };
-        DeployPipelineResponse: {
-            /** @description The pipeline after the call. After a dry run, as it would be. */
-            pipeline?: components["schemas"]["PipelineSummary"];
-            /** @description False if the current version already equals the submission. */
-            isChanged?: boolean;
-            /** @description The differences from the version that was current, one line each. */
-            changes?: string[];
-            /** @description The parameters whose values were taken from the version that was current. */
-            keptParameters?: components["schemas"]["NamedValue"][];
-            /** @description For example, that an upstream pipeline is not deployed. */
+        ReproduceRunResponse: {
+            /** @description The id of the new run. */
+            runId?: string;
+            /** @description Ways in which the new run may differ from the original, one line each. */
             warnings?: string[];
         };
-        ListPipelinesRequest: {
-            /** @description Defaults to 1,000, which is also the maximum. */
-            pageSize?: number;
-            /** @description The `next_page_token` of the previous page. */
-            pageToken?: string;
-        };
-        ListPipelinesResponse: {
-            pipelines?: components["schemas"]["PipelineSummary"][];
-            /** @description Empty on the last page. */
-            nextPageToken?: string;
-        };
-        GetPipelineRequest: {
+        /** @description A value, metric or file of a step in both runs, or the step's state if that differs. */
+        ReproducedOutput: {
+            step?: string;
+            /** @description Such as `output rows`, `metric loss` or `file model.bin`. */
             name?: string;
-            /** @description The partitions to return, as `FROM..TO`. Defaults to the latest 31. */
-            partitions?: string;
+            result?: components["schemas"]["ReproducedOutputResult"];
+            /** @description The values of an output that differs; absent if that run has none. */
+            original?: string;
+            reproduced?: string;
         };
-        GetPipelineResponse: {
+        /**
+         * @description How an output compares with the original.
+         * @enum {string}
+         */
+        ReproducedOutputResult: "REPRODUCED_OUTPUT_RESULT_UNSPECIFIED" | "REPRODUCED_OUTPUT_RESULT_SAME" | "REPRODUCED_OUTPUT_RESULT_DIFFERENT" | "REPRODUCED_OUTPUT_RESULT_VARIES";
+        /** @description How a run repeats an earlier one. All of its steps are traced. */
+        Reproduction: {
+            originalRunId?: string;
+            /** @description Required. The blob with the results that steps return instead of running. */
+            recordedResults?: components["schemas"]["Digest"];
+            /** @description The run has newer code, and only affected steps with `cache: true` run. */
+            withChanges?: boolean;
+            /** @description Steps with `idempotent: false` run, too. */
+            runNonIdempotent?: boolean;
+            /** @description The dot paths of the steps that were marked as succeeded, and return their recorded results. */
+            markedSteps?: string[];
+        };
+        /** @description Something that a reproduction could not compare or restore. */
+        ReproductionCaveat: {
+            /** @description The step, with `[*]` if several items have the caveat; empty for the whole run. */
+            step?: string;
+            /** @description A stable name for programs, such as `unrecorded_writes`. */
+            kind?: string;
+            message?: string;
+            /** @description The verdict cannot be "same". */
+            preventsVerification?: boolean;
+        };
+        /**
+         * @description The conclusion from a reproduction.
+         * @enum {string}
+         */
+        ReproductionVerdict: "REPRODUCTION_VERDICT_UNSPECIFIED" | "REPRODUCTION_VERDICT_SAME" | "REPRODUCTION_VERDICT_DIFFERENT" | "REPRODUCTION_VERDICT_NOT_VERIFIED";
+        ResolveRunRequest: {
+            /** @description A run id, a unique prefix of one, `@latest` or `@failed`. */
+            reference?: string;
+        };
+        ResolveRunResponse: {
+            runId?: string;
+        };
+        /** @description An amount of a resource: memory in bytes, GPUs, or a custom resource. */
+        ResourceAmount: {
+            name?: string;
+            amount?: number;
+        };
+        ResumeRunRequest: {
+            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
+            requestId?: string;
+            runId?: string;
+        };
+        ResumeRunResponse: Record<string, never>;
+        /** @description Selects the ended runs that meet all conditions. A policy without any condition is refused. */
+        RetentionPolicy: {
+            /** @description Runs with one of these statuses; any status if empty. */
+            statuses?: components["schemas"]["RunStatus"][];
+            /** @description Runs of this pipeline: its name, or its file name with or without the extension. */
+            pipeline?: string;
+            /** @description Runs with this tag. */
+            tag?: string;
+            /**
+             * Format: date-time
+             * @description Runs that were submitted at or after this time.
+             */
+            submittedSince?: string;
+            /**
+             * Format: date-time
+             * @description Runs that ended before this time.
+             */
+            endedBefore?: string;
+            /** @description Keeps this many of the newest runs that match the filters above. */
+            keepCount?: number;
+            /** @description Keeps the newest matching runs that fit in this size, including their logs and files. With `keep_count`, the limit that keeps more runs applies. Without it, a size that would keep no run is rejected. */
+            keepBytes?: number;
+        };
+        RetryRunRequest: {
+            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
+            requestId?: string;
+            runId?: string;
+            /** @description The paths of the steps and items to rerun, instead of the failed ones. Required to retry steps while the run is in progress. */
+            steps?: string[];
+            /** @description Includes failed steps whose failure was handled. */
+            allFailed?: boolean;
+            /** @description The pipeline, parameters and context to continue with. If absent, the recorded ones are used. */
+            current?: components["schemas"]["SubmitRunRequest"];
+            /** @description Without `current`: a run that ran in place continues in a fresh directory with its snapshot. */
+            original?: boolean;
+            /** @description Successful steps keep their results even if their inputs have changed, which `steps` implies. Outdated steps with `idempotent: false` keep theirs too, instead of causing an error. */
+            keepSuccessful?: boolean;
+            /** @description Returns the plan without starting the retry. */
+            dryRun?: boolean;
+            /** @description Steps that count as succeeded without running again. The caller is recorded with them. */
+            markSucceeded?: components["schemas"]["MarkSucceeded"];
+            /** @description Without `current`: a run of a deployed pipeline continues with the current version. */
+            latest?: boolean;
+        };
+        RetryRunResponse: {
+            /** @description Absent if steps run again within a live run. */
+            plan?: components["schemas"]["RunPlan"];
+            /** @description Steps that no current worker can run, one line each. */
+            warnings?: string[];
+        };
+        /**
+         * @description What a caller is allowed to do.
+         * @enum {string}
+         */
+        Role: "ROLE_UNSPECIFIED" | "ROLE_VIEWER" | "ROLE_SUBMITTER" | "ROLE_OPERATOR" | "ROLE_ADMIN" | "ROLE_WORKER" | "ROLE_PEER";
+        RollBackPipelineRequest: {
+            name?: string;
+            /** @description Defaults to the version before the current one. */
+            version?: number;
+            /** @description Optional. 16 random bytes, the same in all retries of this call. */
+            requestId?: string;
+        };
+        RollBackPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
-            /** @description Newest first. */
-            versions?: components["schemas"]["PipelineVersion"][];
-            /** @description The values with which runs start. */
-            parameters?: components["schemas"]["NamedValue"][];
-            /** @description Oldest first. */
-            partitions?: components["schemas"]["PartitionStatus"][];
-            /** @description Newest first. */
-            backfills?: components["schemas"]["Backfill"][];
-            /** @description The runs that have started and not ended, oldest first. */
-            activeRuns?: string[];
-            /** @description The deployed pipelines that this one's success triggers. */
-            downstream?: string[];
-            /** @description Without partitions: the upstream pipelines whose success the next run waits for. */
-            waitingFor?: string[];
-            /** @description The parameters that the current version declares, and that a caller can set. */
-            declaredParameters?: components["schemas"]["Parameter"][];
-            /** @description The range of as many partitions before `partitions`, as `FROM..TO`; empty if there are none. */
-            olderPartitions?: string;
-            /** @description The same after `partitions`. */
-            newerPartitions?: string;
-        };
-        DiffPipelineVersionsRequest: {
-            name?: string;
-            leftVersion?: number;
-            rightVersion?: number;
-        };
-        DiffPipelineVersionsResponse: {
-            /** @description The differences, one line each, as `dagmar deploy` prints them. */
+            /** @description The differences from the version that was current, one line each. */
             changes?: string[];
-            /** @description The project files that differ, with the diffs of small text files. At most 100. */
-            files?: components["schemas"]["Cause"][];
+        };
+        /** @description Everything that is recorded with a run besides its graph and its parameters. All fields are optional. A submission is refused if its context is larger than 1 MiB or has unknown fields. */
+        RunContext: {
+            /** @description The caller that submitted this generation of the run. Set by the coordinator; a value from the client is ignored. */
+            submitter?: components["schemas"]["Submitter"];
+            /** @description The client program and its version. */
+            client?: string;
+            /** @description The host name that the client reports. */
+            clientHost?: string;
+            pipelineName?: string;
+            /** @description The path of the pipeline file. */
+            pipelineFile?: string;
+            /** @description The hash of `pipeline_file`; absent if the pipeline was not read from a file. */
+            pipelineDigest?: components["schemas"]["Digest"];
+            /** @description The hashes of the included pipeline files, by path. */
+            nestedFiles?: {
+                [key: string]: components["schemas"]["Digest"];
+            };
+            /** @description The path of the parameters file, if one was used. */
+            parametersFile?: string;
+            /** @description The path of the configuration file, if one was used. */
+            configurationFile?: string;
+            /** @description The parameters that the user set explicitly. They override the defaults of a changed pipeline. */
+            explicitParameters?: string[];
+            /** @description The `--jobs` limit of a local run. */
+            jobs?: number;
+            /** @description How steps are executed. */
+            executor?: components["schemas"]["ExecutorConfig"];
+            /** @description Where the run log is copied when the run ends. */
+            runLogStore?: components["schemas"]["StoreConfig"];
+            /** @description Where artifacts are copied when the run ends. */
+            catalog?: components["schemas"]["StoreConfig"];
+            /** @description Where secrets are looked up. */
+            secrets?: components["schemas"]["SecretsConfig"];
+            /** @description The experiment tracker that records the run. */
+            tracker?: components["schemas"]["TrackerConfig"];
+            /** @description Where notifications about the run are sent. */
+            notifier?: components["schemas"]["NotifierConfig"];
+            /** @description The tree of the project's files (see BlobService). Each step runs in a copy of them. Without it, steps run in the project directory. */
+            codeSnapshot?: components["schemas"]["Digest"];
+            /** @description The commits from which the snapshots were taken, oldest first. Each names its snapshot. */
+            codeIdentities?: components["schemas"]["CodeIdentity"][];
+            /** @description Snapshots that a retry or a resume has replaced, oldest first. */
+            replacedSnapshots?: components["schemas"]["ReplacedSnapshot"][];
+            /** @description Steps that run in a snapshot other than `code_snapshot`, by dot path. */
+            stepSnapshots?: {
+                [key: string]: components["schemas"]["Digest"];
+            };
+            /** @description The project at the submission of a run whose steps run in place. Large files have only a hash. */
+            inPlaceSnapshot?: components["schemas"]["Digest"];
+            /** @description The container images that the client had, by name. */
+            clientImages?: {
+                [key: string]: components["schemas"]["ImageDigests"];
+            };
+            /** @description The run whose results were reused (`--use-cached`). */
+            originalRunId?: string;
+            /**
+             * Format: date-time
+             * @description When the first generation of a retried run was submitted.
+             */
+            firstSubmitTime?: string;
+            /**
+             * Format: date-time
+             * @description When the pipeline was exported to another engine, whose processes each submit part of the run.
+             */
+            exportTime?: string;
+            /** @description Present if the run was transferred from a local directory. */
+            transfer?: components["schemas"]["RunTransfer"];
+            /** @description Present if the run is one failure handler or finalizer of another run. */
+            precedingSteps?: components["schemas"]["PrecedingSteps"];
+            /** @description Identifies the client's project: its git remote, or else its host and directory. */
+            project?: string;
+            /** @description Set by the coordinator: the submitter of the first generation of a retried run. */
+            firstSubmitter?: components["schemas"]["Submitter"];
+            /** @description The paths within the project from which `file` and `dir` parameters were read, by parameter. Code snapshots leave them out. */
+            dataPaths?: {
+                [key: string]: string;
+            };
+            /** @description Whether the run was started with `--trace`, which then also applies to its retries. */
+            isTraced?: boolean;
+            /**
+             * Format: date-time
+             * @description The time just before the files of `in_place_snapshot` were listed.
+             */
+            snapshotTime?: string;
+            /** @description The files that `in_place_snapshot` lacks, each with the reason, or why there is no snapshot. For display. */
+            snapshotGaps?: string[];
+            /** @description Present if steps run in place, but in a directory that is made for this run. */
+            freshDirectory?: components["schemas"]["FreshDirectory"];
+            /** @description Present if the run repeats an earlier one, in order to compare the results. */
+            reproduction?: components["schemas"]["Reproduction"];
+            /** @description Set by the coordinator: the dot paths of the steps that this generation was told to run again. */
+            rerunSteps?: string[];
+            /** @description The canonical path of the client's project. */
+            projectDirectory?: string;
+            /** @description Present if `pipeline_file` is a Python program from which a client can load the pipeline again. */
+            pythonPipeline?: components["schemas"]["PythonPipeline"];
+            /** @description Set by the coordinator for a run of a deployed pipeline. */
+            deployment?: components["schemas"]["RunDeployment"];
+            /** @description The period that the run is for, if its pipeline has partitions. */
+            partition?: components["schemas"]["Partition"];
+            /**
+             * Format: date-time
+             * @description The time for which a schedule has started the run, however late it did.
+             */
+            scheduledTime?: string;
+        };
+        /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
+        RunDeployment: {
+            /** @description The name of the pipeline. */
+            pipeline?: string;
+            /** @description The version that this generation of the run uses. */
+            version?: number;
+            trigger?: components["schemas"]["TriggerKind"];
+            /** @description The runs of other pipelines whose success was a condition. */
+            upstreamRuns?: string[];
+            /** @description The URL of the new object that was a condition. */
+            object?: string;
+            /** @description The backfill that has started this generation. */
+            backfill?: number;
+            /** @description The idempotency key of the request. */
+            idempotencyKey?: string;
+            /** @description Internal: the due run that this generation fulfils. */
+            ticket?: number;
+            /** @description The parameters as the request that started the run gave them. */
+            arguments?: {
+                [key: string]: string;
+            };
+            /** @description The step of `type: run` that has started the run. */
+            parent?: components["schemas"]["ParentRun"];
+        };
+        /** @description The run has ended. This is the last message. */
+        RunEnded: {
+            /** Format: date-time */
+            time?: string;
+            status?: components["schemas"]["RunStatus"];
+            /** @description Why the run ended. Human-readable; may be empty. */
+            reason?: string;
+        };
+        /** @description A batch of history entries. */
+        RunLogEntries: {
+            entries?: components["schemas"]["RunLogEntry"][];
+        };
+        /** @description An entry in the history of a run, depth first: a composite, then each frame with its content. */
+        RunLogEntry: {
+            node?: components["schemas"]["NodeRecord"];
+            frame?: components["schemas"]["FrameRecord"];
+            repeatedFrames?: components["schemas"]["RepeatedFrames"];
+        };
+        /** @description The initial parameters of a run, for display. */
+        RunParameters: {
+            /** @description At most 20, sorted by name. Files, objects and large values are short descriptions. */
+            values?: components["schemas"]["NamedValue"][];
+        };
+        /** @description Which steps of a run or a generation run, and why. */
+        RunPlan: {
+            /** @description The generation that the plan is for: 0 for a new run, and one more for each retry. */
+            generation?: number;
+            /** @description The number of results that are reused from an earlier run or generation. */
+            reusedCount?: number;
+            /** @description The tasks in order of declaration. A dry run lists all of them; other calls omit tasks that are skipped or have no `reasons`. */
+            steps?: components["schemas"]["PlannedStep"][];
+            /** @description The number of tasks omitted from `steps`. A dry run lists at most 100,000, other calls 10. */
+            omittedStepCount?: number;
+            /** @description The first 10 project files that have changed since the earlier run, without those that its steps wrote. Each side is a hash, and is absent if the file does not exist. */
+            changedFiles?: components["schemas"]["Difference"][];
+            /** @description The number of files omitted from `changed_files`. */
+            omittedFileCount?: number;
+            /** @description For a dry run on a cluster: the number of workers that accept steps. */
+            workerCount?: number;
+            /** @description The number of tasks that keep results without a trace. They may have read `changed_files`. */
+            untracedTaskCount?: number;
+            /** @description An input of a reused result that could not be checked, such as a file on a worker. */
+            uncheckedInput?: string;
+        };
+        /** @description Everything about a run except its nodes. */
+        RunRecord: {
+            summary?: components["schemas"]["RunSummary"];
+            /** @description The parameters at the start of the run. */
+            initialParameters?: components["schemas"]["NamedValue"][];
+            /** @description The parameters at the end of the run, including the outputs of steps. */
+            finalParameters?: components["schemas"]["NamedValue"][];
+            context?: components["schemas"]["RunContext"];
+            /** @description The index of the run's first Raft log entry. */
+            firstIndex?: number;
+            /** @description The index of the run's last Raft log entry. */
+            lastIndex?: number;
+        };
+        /**
+         * @description Where a server's runs are.
+         * @enum {string}
+         */
+        RunSource: "RUN_SOURCE_UNSPECIFIED" | "RUN_SOURCE_DIRECTORY" | "RUN_SOURCE_BUNDLE" | "RUN_SOURCE_CLUSTER";
+        /** @description The run has started. */
+        RunStarted: {
+            /** Format: date-time */
+            time?: string;
+        };
+        /**
+         * @description State of a run: its status, refined by what is blocking a run that has not ended.
+         * @enum {string}
+         */
+        RunState: "RUN_STATE_UNSPECIFIED" | "RUN_STATE_RUNNING" | "RUN_STATE_PAUSED" | "RUN_STATE_AWAITING_APPROVAL" | "RUN_STATE_INTERRUPTED" | "RUN_STATE_SUCCEEDED" | "RUN_STATE_FAILED" | "RUN_STATE_CANCELLED" | "RUN_STATE_QUEUED";
+        /**
+         * @description Status of a run.
+         * @enum {string}
+         */
+        RunStatus: "RUN_STATUS_UNSPECIFIED" | "RUN_STATUS_RUNNING" | "RUN_STATUS_SUCCEEDED" | "RUN_STATUS_FAILED" | "RUN_STATUS_CANCELLED";
+        /** @description A run in a list of runs. */
+        RunSummary: {
+            runId?: string;
+            /** @description A user-defined label for grouping runs; may be empty. */
+            tag?: string;
+            /** @description Name of the pipeline, or of its file. */
+            pipeline?: string;
+            /** @description The number of times the run was retried. */
+            generation?: number;
+            /** @description SHA-256 of the graph. */
+            graphDigest?: string;
+            status?: components["schemas"]["RunStatus"];
+            /** @description Human-readable, not for parsing: who paused the run, or why it ended. */
+            reason?: string;
+            /**
+             * Format: date-time
+             * @description When the current generation was submitted.
+             */
+            submitTime?: string;
+            /**
+             * Format: date-time
+             * @description Absent until the run has ended.
+             */
+            endTime?: string;
+            /** @description The number of steps, by status. */
+            counts?: components["schemas"]["NodeCounts"];
+            /**
+             * Format: date-time
+             * @description For a retried run: when its first generation was submitted.
+             */
+            firstSubmitTime?: string;
+            /** @description The status in more detail: also shows whether the run is queued, paused, interrupted or awaiting approval. */
+            state?: components["schemas"]["RunState"];
+            /** @description The key of the partition that the run is for, such as `2026-12-01`; may be empty. */
+            partition?: string;
+            /** @description For a run of a deployed pipeline: its version. Otherwise 0. */
+            version?: number;
+            /** @description For a run of a deployed pipeline: the event that started it. */
+            trigger?: components["schemas"]["TriggerKind"];
+        };
+        /** @description State of the generations that ran before the run was transferred to a cluster. */
+        RunTransfer: {
+            /** @description The checkpoints of the run's steps. The coordinator stores them separately and removes them from the context. */
+            checkpoints?: components["schemas"]["Checkpoint"][];
+        };
+        /** @description The secret provider from the configuration file. Never contains secret values. */
+        SecretsConfig: {
+            /** @description The configured type, such as `dotenv`. */
+            kind?: string;
+            /** @description Where the provider reads secrets, such as the path of a dotenv file. */
+            location?: string;
+        };
+        /** @description An external service. The operator of a cluster decides which ones runs may use. */
+        ServiceTarget: {
+            /** @description The name of a service that the operator has defined. */
+            name?: string;
+            url?: string;
+            /** @description The environment variable that holds the URL. */
+            urlVariable?: string;
+            /** @description `exec:NAME`, followed by its settings as a JSON object if it has any. */
+            plugin?: string;
+        };
+        SetPoolRequest: {
+            name?: string;
+            /** @description Required. The number of slots; with 0, no further step starts. */
+            size?: number;
+        };
+        SetPoolResponse: Record<string, never>;
+        /** @description A file that an approver should look at. */
+        ShownArtifact: {
+            /** @description Selects the version of the file that the step sees. It names the approval step, and is valid for as long as that step waits. */
+            selector?: components["schemas"]["ArtifactSelector"];
+            artifact?: components["schemas"]["Artifact"];
+        };
+        /** @description A text file of a code snapshot. */
+        SourceFile: {
+            /** @description Relative to the project. */
+            path?: string;
+            /** @description At most the first 256 KiB. */
+            text?: string;
+            /** @description The line at which the step's function starts, counting from 1; 0 if unknown. */
+            line?: number;
+            isTruncated?: boolean;
         };
         StartPipelineRequest: {
             name?: string;
@@ -1906,383 +2257,42 @@ export interface components {
             /** @description For example, that no worker can run a step. */
             warnings?: string[];
         };
-        PausePipelineRequest: {
-            name?: string;
-            /** @description False resumes the pipeline. */
-            paused?: boolean;
+        StateChecksum: {
+            /** @description The last entry of a block. */
+            index?: number;
+            hash?: number;
         };
-        PausePipelineResponse: {
-            pipeline?: components["schemas"]["PipelineSummary"];
-        };
-        RollBackPipelineRequest: {
-            name?: string;
-            /** @description Defaults to the version before the current one. */
-            version?: number;
-            /** @description Optional. 16 random bytes, the same in all retries of this call. */
-            requestId?: string;
-        };
-        RollBackPipelineResponse: {
-            pipeline?: components["schemas"]["PipelineSummary"];
-            /** @description The differences from the version that was current, one line each. */
-            changes?: string[];
-        };
-        RemovePipelineRequest: {
-            name?: string;
-        };
-        RemovePipelineResponse: {
-            /** @description For example, that other pipelines wait for this one. */
-            warnings?: string[];
-        };
-        CreateBackfillRequest: {
-            /** @description The name of the pipeline. */
-            pipeline?: string;
-            /** @description `FROM..TO`, both included, or one partition. */
-            partitions?: string;
-            /** @description The most runs of this backfill at once. Defaults to 3. */
-            maxRuns?: number;
-            filter?: components["schemas"]["BackfillFilter"];
-            /** @description Step paths. Retries these steps and their dependents in the latest run of each partition. A partition without a run gets a whole one. */
-            steps?: string[];
-            /** @description Only returns the partitions that would run. */
-            dryRun?: boolean;
-            /** @description Optional. 16 random bytes, the same in all retries of this call. */
-            requestId?: string;
-        };
-        CreateBackfillResponse: {
-            /** @description Absent after a dry run, and if no partition matches. */
-            backfill?: components["schemas"]["Backfill"];
-            /** @description The partitions that match now, oldest first. */
-            partitions?: components["schemas"]["PartitionStatus"][];
-            /** @description For example, that the pipeline is paused. */
-            warnings?: string[];
-        };
-        ListBackfillsRequest: {
-            /** @description Empty for the backfills of all pipelines. */
-            pipeline?: string;
-        };
-        ListBackfillsResponse: {
-            backfills?: components["schemas"]["Backfill"][];
-        };
-        UpdateBackfillRequest: {
-            id?: number;
-            /** @description Running, paused or cancelled. Cancelling also cancels the backfill's active runs. */
-            state?: components["schemas"]["BackfillState"];
-        };
-        UpdateBackfillResponse: {
-            backfill?: components["schemas"]["Backfill"];
-        };
-        PipelineSummary: {
-            name?: string;
-            description?: string;
-            /** @description The current version. */
-            version?: components["schemas"]["PipelineVersion"];
-            /** @description The user who has paused the pipeline; empty if it is not paused. */
-            pausedBy?: string;
-            /** @description The cron expression of `on.schedule`. */
-            cron?: string;
-            /** @description The IANA time zone of `cron`, or else of the partitions. */
-            timeZone?: string;
-            /** @description When the schedule is next due. Absent while the pipeline is paused. */
-            nextRunTime?: string;
-            /** @description The pipelines of `on.success`. */
-            upstream?: string[];
-            /** @description The prefix of `on.objects`. */
-            objects?: string;
-            /** @description The name of the partition's parameter; empty without partitions. */
-            partitionName?: string;
-            /** @description `hour`, `day`, `week` or `month`. */
-            partitionPeriod?: string;
-            maxRuns?: number;
-            deadline?: string;
-            /** @description The number of runs that have started and not ended. */
-            activeRuns?: number;
-            /** @description The number of runs that are due or created, and wait for their turn. */
-            queuedRuns?: number;
-            /** @description The run that was created last. */
-            lastRun?: components["schemas"]["PipelineRun"];
-            /** @description Why runs cannot start or objects cannot be listed at the moment. */
-            errors?: string[];
-            /** @description The key of the first partition. */
-            firstPartition?: string;
-            /** @description The IANA time zone of the partitions. */
-            partitionTimeZone?: string;
-        };
-        PipelineVersion: {
-            /** @description Counts from 1. */
-            number?: number;
-            createTime?: string;
-            author?: components["schemas"]["Submitter"];
-            /** @description The git commit; empty if there is none. */
-            commit?: string;
-            /** @description Whether the project had changes that the commit lacks. */
-            isDirty?: boolean;
-            /** @description Where the pipeline comes from, such as a repository. */
-            project?: string;
-            /** @description The pipeline file within the project. */
-            file?: string;
-        };
-        PipelineRun: {
-            runId?: string;
-            status?: components["schemas"]["RunStatus"];
-            version?: number;
-            submitTime?: string;
-        };
-        PartitionStatus: {
-            key?: string;
-            state?: components["schemas"]["PartitionState"];
-            /** @description Its latest run, if it has one. */
-            run?: components["schemas"]["PipelineRun"];
-            /** @description The conditions under `on` that do not hold yet: `schedule`, `objects` or `success of NAME`. */
-            waitingFor?: string[];
-        };
-        Backfill: {
-            /** @description Unique in the cluster. */
-            id?: number;
-            /** @description The name of the pipeline. */
-            pipeline?: string;
-            /** @description The key of the first partition. */
-            first?: string;
-            /** @description The key of the last partition. */
-            last?: string;
-            state?: components["schemas"]["BackfillState"];
-            filter?: components["schemas"]["BackfillFilter"];
-            /** @description The steps that it retries; empty for whole runs. */
-            steps?: string[];
-            /** @description The most runs at once. */
-            maxRuns?: number;
-            /** @description The number of partitions in the range. */
-            total?: number;
-            /** @description The number of its runs that have not ended. */
-            running?: number;
-            succeeded?: number;
-            /** @description Partitions whose runs have failed, were cancelled or could not start. */
-            failed?: number;
-            /** @description Partitions that the filter has left out. */
-            skipped?: number;
-            /** @description The user who created it. */
-            author?: string;
-            createTime?: string;
-        };
-        /** @enum {string} */
-        RunSource: "RUN_SOURCE_UNSPECIFIED" | "RUN_SOURCE_DIRECTORY" | "RUN_SOURCE_BUNDLE" | "RUN_SOURCE_CLUSTER";
-        GetSessionRequest: Record<string, never>;
-        GetSessionResponse: {
-            /** @description The name that is recorded with the caller's actions. */
-            name?: string;
-            /** @description The caller's role, such as `viewer`. Empty for the local user. */
-            role?: string;
-            source?: components["schemas"]["RunSource"];
-            /** @description For display: the name of the directory or file, or the address of the cluster; may be empty. */
-            location?: string;
-            /** @description True if the server is a coordinator, false if it is `dagmar ui`. */
-            isCoordinator?: boolean;
-            /** @description The methods of the web UI that the source has and the caller may use, such as `RunService/CancelRun`. */
-            methods?: string[];
-            /** @description The server's version of Dagmar. */
-            version?: string;
-        };
-        CreateArtifactUrlRequest: {
-            selector?: components["schemas"]["ArtifactSelector"];
-            /** @description Lets a browser display images, SVG and HTML in a sandbox. By default it saves the file. */
-            inline?: boolean;
-        };
-        CreateArtifactUrlResponse: {
-            /** @description Relative to the server's root, without a leading slash. */
-            url?: string;
-            expireTime?: string;
-        };
-        /** @enum {string} */
-        AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED";
-        ListPipelineOverviewsRequest: {
-            /** @description Only pipelines whose name contains this text, ignoring case. */
-            search?: string;
-            /** @description 50 by default, at most 200. */
-            pageSize?: number;
-            /** @description The `next_page_token` of the previous page. */
-            pageToken?: string;
-        };
-        ListPipelineOverviewsResponse: {
-            pipelines?: components["schemas"]["PipelineOverview"][];
-            /** @description Empty on the last page. */
-            nextPageToken?: string;
-            /** @description The number of matching pipelines on all pages. */
-            totalSize?: number;
-        };
-        PipelineOverview: {
-            /** @description As in `RunSummary.pipeline`. */
-            name?: string;
-            /** @description Absent if the pipeline is not deployed. */
-            deployment?: components["schemas"]["PipelineSummary"];
-            /** @description At most 30, newest first by their first submission. */
-            runs?: components["schemas"]["RunSummary"][];
-        };
-        ListAttentionItemsRequest: Record<string, never>;
-        ListAttentionItemsResponse: {
-            /** @description At most 20 of each kind, newest first. */
-            items?: components["schemas"]["AttentionItem"][];
-            /** @description The number of items omitted from `items`. */
-            omittedCount?: number;
-        };
-        AttentionItem: {
-            kind?: components["schemas"]["AttentionKind"];
-            pipeline?: string;
-            /** @description Absent if the item is about a pipeline. */
-            run?: components["schemas"]["RunSummary"];
-            /** @description The path of the step that waits or has failed; may be empty. */
-            step?: string;
-            /** @description The question of an approval, the error line of a failure, or another one-line description. */
-            message?: string;
-            /** @description Since when it has needed attention; absent if unknown. */
+        /**
+         * @description What a plan does with a task.
+         * @enum {string}
+         */
+        StepAction: "STEP_ACTION_UNSPECIFIED" | "STEP_ACTION_RUN" | "STEP_ACTION_REUSE" | "STEP_ACTION_SKIP" | "STEP_ACTION_UNKNOWN";
+        /** @description The status of a node changed. */
+        StepChange: {
+            /** Format: date-time */
             time?: string;
-        };
-        /** @enum {string} */
-        StepKind: "STEP_KIND_UNSPECIFIED" | "STEP_KIND_COMMAND" | "STEP_KIND_PYTHON" | "STEP_KIND_NOTEBOOK" | "STEP_KIND_APPROVAL" | "STEP_KIND_WAIT" | "STEP_KIND_RUN" | "STEP_KIND_STUB" | "STEP_KIND_MAP" | "STEP_KIND_LOOP" | "STEP_KIND_GROUP" | "STEP_KIND_FRAME";
-        GetTimelineRequest: {
-            runId?: string;
-            /** @description The path of a composite or frame, to return its contents, or of a single step, to return it with its parameters and outputs. Empty for the top-level steps. */
+            /** @description The path of the step. */
             path?: string;
-            /** @description Returns only rows with one of these statuses; any status if empty. */
-            statuses?: components["schemas"]["NodeStatus"][];
-            /** @description The maximum number of rows to return: 200 by default, at most 1,000. */
-            pageSize?: number;
-            /** @description The number of rows to skip. */
-            offset?: number;
-            /** @description Returns failed rows first, then critical ones, then all others in their usual order. */
-            failedFirst?: boolean;
-        };
-        GetTimelineResponse: {
-            summary?: components["schemas"]["RunSummary"];
-            rows?: components["schemas"]["TimelineRow"][];
-            /** @description The number of matching rows on all pages. */
-            totalSize?: number;
-        };
-        TimelineRow: {
-            /** @description The path of the step or frame. */
-            path?: string;
-            /** @description The label of the item; empty for steps. */
-            label?: string;
+            /** @description The new status. */
             status?: components["schemas"]["NodeStatus"];
+            /** @description The attempt number, starting at 1. */
+            attempt?: number;
+            /** @description The attempt whose end caused the change. */
+            ended?: components["schemas"]["AttemptEnd"];
             /** @description A human-readable reason for `status`; may be empty. */
             reason?: string;
-            /** @description When all its dependencies had ended. Absent if it is still waiting for them, or never ran. */
-            readyTime?: string;
-            /** @description The earliest start of its attempts, including nested ones. */
-            startTime?: string;
-            /** @description The latest end of its attempts, including nested ones. */
-            endTime?: string;
-            attempts?: components["schemas"]["AttemptRecord"][];
-            outputs?: components["schemas"]["NamedValue"][];
-            /** @description For a composite: the number of items, branches or iterations. */
-            frameCount?: number;
-            /** @description The number of steps inside a composite or a frame, by status. */
-            counts?: components["schemas"]["NodeCounts"];
-            /** @description The number of cache hits inside the row; for a task, 1 if it was a hit. */
-            cachedCount?: number;
-            /** @description Whether the row is on the critical path: the chain of steps that has determined the duration of the run so far. */
-            isCritical?: boolean;
-            kind?: components["schemas"]["StepKind"];
+            /** @description The index of the Raft log entry that caused the change; 0 if it is not recorded. */
+            index?: number;
+            /** @description The label of the map item in which a step failed; otherwise empty. */
+            item?: string;
         };
-        GetDiagramRequest: {
-            runId?: string;
-            /** @description The composites whose contents are left out, by `DiagramNode.id`. */
-            folded?: string[];
-        };
-        GetDiagramResponse: {
-            width?: number;
-            height?: number;
-            /** @description Groups precede their contents. */
-            nodes?: components["schemas"]["DiagramNode"][];
-            edges?: components["schemas"]["DiagramEdge"][];
-        };
-        DiagramNode: {
-            /** @description The path, with `[*]` for the items of maps and the iterations of loops. */
-            id?: string;
-            /** @description The path of the step or frame to show for it: itself, its first failed instance, or else the outermost map around it. */
+        /** @description How the results of one step differ between two runs. */
+        StepDifference: {
+            /** @description The path of the step. */
             path?: string;
-            name?: string;
-            /** @description The mode of a composite, such as `each region of regions`, and its condition. */
-            note?: string;
-            /** @description The step's `description`. */
-            description?: string;
-            kind?: components["schemas"]["StepKind"];
-            /** @description Whether its contents are drawn inside it. */
-            isGroup?: boolean;
-            /** @description Whether it has contents that are left out. */
-            isFolded?: boolean;
-            x?: number;
-            y?: number;
-            width?: number;
-            height?: number;
-            /** @description The most significant status of its instances; unspecified if it has none. */
-            status?: components["schemas"]["NodeStatus"];
-            /** @description Its instances by status, or the frames of a composite. */
-            counts?: components["schemas"]["NodeCounts"];
-            /** @description The number of its instances that were cache hits, or of the cache hits inside a composite. */
-            cachedCount?: number;
-            /** @description The earliest start of its instances. */
-            startTime?: string;
-            /** @description The latest end of its instances; absent while one is running. */
-            endTime?: string;
+            differences?: components["schemas"]["Difference"][];
         };
-        DiagramEdge: {
-            /** @description The `id` of the upstream node. */
-            source?: string;
-            /** @description The `id` of the downstream node. */
-            target?: string;
-            kind?: components["schemas"]["EdgeKind"];
-            /** @description The x and y of its ends, and of the sides of each column that it crosses. */
-            points?: number[];
-        };
-        GetStepRequest: {
-            runId?: string;
-            /** @description The path of a step or a frame. */
-            path?: string;
-        };
-        GetStepResponse: {
-            summary?: components["schemas"]["RunSummary"];
-            /** @description Its status, times, attempts and outputs. */
-            row?: components["schemas"]["TimelineRow"];
-            kind?: components["schemas"]["StepKind"];
-            /** @description The step's `description`. */
-            description?: string;
-            /** @description For a task: its script, command line, function or notebook. */
-            command?: string;
-            /** @description Its other keys that are set, such as `timeout`, as they are written in a pipeline file. */
-            settings?: components["schemas"]["StepSetting"][];
-            /** @description The project files with its code, if they were recorded: the module of its function, or the scripts that it ran. At most 5. */
-            sources?: components["schemas"]["SourceFile"][];
-            /** @description The commit with which its last attempt ran. */
-            code?: components["schemas"]["CodeIdentity"];
-            /** @description The parameters, artifacts and files that its last attempt used. At most 1,000. */
-            inputs?: components["schemas"]["LineageItem"][];
-            /** @description The number of inputs omitted from `inputs`. */
-            omittedInputCount?: number;
-            /** @description Without a trace, only parameters and artifacts are known. */
-            traced?: boolean;
-            /** @description Absent if none was recorded. */
-            environment?: components["schemas"]["StepEnvironment"];
-            /** @description Absent unless the step has `cache` and has ended. */
-            cache?: components["schemas"]["CacheLookup"];
-            /** @description The decision that ended an approval step. */
-            approval?: components["schemas"]["ApprovalDecision"];
-            /** @description For a step of `type: run`: the run that it has started. */
-            childRunId?: string;
-            /** @description For a failed task: the line of its output that best describes the error. */
-            errorLine?: string;
-        };
-        StepSetting: {
-            name?: string;
-            value?: string;
-        };
-        SourceFile: {
-            /** @description Relative to the project. */
-            path?: string;
-            /** @description At most the first 256 KiB. */
-            text?: string;
-            /** @description The line at which the step's function starts, counting from 1; 0 if unknown. */
-            line?: number;
-            isTruncated?: boolean;
-        };
+        /** @description The software with which a step ran. */
         StepEnvironment: {
             /** @description The operating system and the architecture. */
             system?: string;
@@ -2295,25 +2305,7 @@ export interface components {
                 [key: string]: string;
             };
         };
-        CacheLookup: {
-            isHit?: boolean;
-            /** @description For a hit: the run that computed the result. */
-            runId?: string;
-            /** @description For a hit: the path of the step that computed the result. */
-            step?: string;
-            /** @description For a miss: why no earlier result applied, and why this one was not stored, one line each. */
-            reasons?: string[];
-        };
-        ListFailuresRequest: {
-            runId?: string;
-            /** @description 10 by default, at most 100. */
-            pageSize?: number;
-        };
-        ListFailuresResponse: {
-            failures?: components["schemas"]["StepFailure"][];
-            /** @description The number of failed steps, including those that are not listed. */
-            totalSize?: number;
-        };
+        /** @description A step that has failed. */
         StepFailure: {
             path?: string;
             /** @description The label of the map item around it; may be empty. */
@@ -2327,351 +2319,179 @@ export interface components {
             /** @description True if the failure does not fail the run, because of `on_failure` or `allow_failures`. */
             isHandled?: boolean;
         };
-        ListItemsRequest: {
-            runId?: string;
-            /** @description The path of a composite. */
-            path?: string;
-            /** @description `index`, `duration`, `argument.NAME` or `metric.NAME`. Items without that value come last. By default failed items are first, then running ones, then all others by index. */
-            orderBy?: string;
-            descending?: boolean;
-            /** @description Only items with one of these statuses; any status if empty. */
-            statuses?: components["schemas"]["NodeStatus"][];
-            /** @description 50 by default, at most 1,000. */
-            pageSize?: number;
-            /** @description The number of items to skip. */
-            offset?: number;
-        };
-        ListItemsResponse: {
-            items?: components["schemas"]["Item"][];
-            /** @description The number of matching items on all pages. */
-            totalSize?: number;
-            /** @description All items of the composite by status, including those that have not started. */
-            counts?: components["schemas"]["NodeCounts"];
-            /** @description The names of the arguments of all items. At most 20. */
-            argumentNames?: string[];
-            /** @description The names of the metrics of all items, sorted. At most 50. */
-            metricNames?: string[];
-        };
-        Item: {
-            /** @description The path of the frame, such as `each[3]`. */
-            path?: string;
-            label?: string;
+        /**
+         * @description What a step does.
+         * @enum {string}
+         */
+        StepKind: "STEP_KIND_UNSPECIFIED" | "STEP_KIND_COMMAND" | "STEP_KIND_PYTHON" | "STEP_KIND_NOTEBOOK" | "STEP_KIND_APPROVAL" | "STEP_KIND_WAIT" | "STEP_KIND_RUN" | "STEP_KIND_STUB" | "STEP_KIND_MAP" | "STEP_KIND_LOOP" | "STEP_KIND_GROUP" | "STEP_KIND_FRAME";
+        /** @description A top-level step of a run, or a nested map. */
+        StepProgress: {
+            name?: string;
             status?: components["schemas"]["NodeStatus"];
-            /** @description Absent until the item has ended. */
+            /** @description The number of the current or last attempt. */
+            attempt?: number;
+            /** Format: date-time */
+            startTime?: string;
+            /** @example 1.5s */
             duration?: string;
-            /** @description The values that distinguish it from other items, each as JSON. */
-            argumentsJson?: {
-                [key: string]: string;
-            };
-            /** @description The last value of each metric of its steps, as JSON. */
-            metricsJson?: {
-                [key: string]: string;
-            };
-            /** @description The path of its failed step, or else of its only step; otherwise empty. */
-            step?: string;
-            /** @description The error line of its failed step, or how that step failed. */
-            error?: string;
-            /** @description Whether all of its tasks were cache hits. */
+            /** @description For a composite: the number of items, branches or iterations. */
+            frameCount?: number;
+            /** @description For a composite: how many of them have succeeded. */
+            succeededFrameCount?: number;
+            /** @description For a composite: the number of steps inside it, by status. */
+            counts?: components["schemas"]["NodeCounts"];
+            /** @description A human-readable reason for `status`; may be empty. */
+            reason?: string;
+            /** @description For a composite: how many of its frames have failed. */
+            failedFrameCount?: number;
+            /** @description Whether the frames are the items of a map. */
+            isMap?: boolean;
+            /** @description Whether the step was a cache hit. */
             isCached?: boolean;
         };
-        GetStatusRequest: Record<string, never>;
-        GetStatusResponse: {
-            /** @description The version of the coordinator binary. */
-            version?: string;
-            /** @description The cluster id, as it appears in member certificates. */
-            clusterId?: string;
-            /** @description When the coordinator started. */
+        /** @description A key of a step in a pipeline file. */
+        StepSetting: {
+            name?: string;
+            value?: string;
+        };
+        /** @description A run log store or a catalog. */
+        StoreConfig: {
+            /** @description The configured type, such as `file-system`. */
+            kind?: string;
+            /** @description The directory or bucket URL that gets a copy when the run ends. */
+            location?: string;
+            /** @description The database or plugin that gets a copy when the run ends. */
+            target?: components["schemas"]["ServiceTarget"];
+        };
+        SubmitRunRequest: {
+            /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
+            requestId?: string;
+            /** @description The id of the new run. If empty, the coordinator derives one from `request_id`. */
+            runId?: string;
+            /** @description If `run_id` is already in use, adds a suffix to it instead of failing. */
+            runIdGenerated?: boolean;
+            /** @description A user-defined label for grouping runs. */
+            tag?: string;
+            /** @description The canonical bytes of a compiled `Graph`. Set either this or `pipeline`. */
+            graph?: string;
+            /** @description The initial parameters. With `graph`, the client must merge in the defaults and validate them. */
+            parameters?: components["schemas"]["NamedValue"][];
+            /** @description The code snapshot, the services and the origin of the run. */
+            context?: components["schemas"]["RunContext"];
+            /** @description A pipeline in YAML, instead of `graph`. The coordinator compiles it, and `parameters` then need only the values that differ from the defaults. */
+            pipeline?: string;
+            /** @description An ended run whose results are reused where nothing has changed since. */
+            useCachedRunId?: string;
+            /** @description The steps of a run that started elsewhere, such as in a local directory. */
+            transferred?: components["schemas"]["TransferredSteps"];
+        };
+        SubmitRunResponse: {
+            /** @description The id of the run, including any suffix that was added. */
+            runId?: string;
+            /** @description Steps that no current worker can run, one line each. They wait until a suitable worker joins. */
+            warnings?: string[];
+            /** @description Present with `use_cached_run_id`. */
+            plan?: components["schemas"]["RunPlan"];
+        };
+        /** @description An authenticated caller. */
+        Submitter: {
+            /** @description The name in the caller's certificate, or the operating system user of a local caller. */
+            name?: string;
+            /** @description The role in the certificate; empty for a local caller. */
+            role?: string;
+        };
+        /** @description A step, or a frame of a composite. */
+        TimelineRow: {
+            /** @description The path of the step or frame. */
+            path?: string;
+            /** @description The label of the item; empty for steps. */
+            label?: string;
+            status?: components["schemas"]["NodeStatus"];
+            /** @description A human-readable reason for `status`; may be empty. */
+            reason?: string;
+            /**
+             * Format: date-time
+             * @description When all its dependencies had ended. Absent if it is still waiting for them, or never ran.
+             */
+            readyTime?: string;
+            /**
+             * Format: date-time
+             * @description The earliest start of its attempts, including nested ones.
+             */
             startTime?: string;
-            /** @description The index of the last applied Raft log entry. */
-            logIndex?: number;
-            /** @description The number of runs that have not ended. */
-            liveRunCount?: number;
-            /** @description The number of connected workers. */
-            readyWorkerCount?: number;
-            /** @description The number of workers that are disconnected, but not yet considered lost. */
-            disconnectedWorkerCount?: number;
-            /** @description The number of steps currently leased to workers. */
-            leaseCount?: number;
+            /**
+             * Format: date-time
+             * @description The latest end of its attempts, including nested ones.
+             */
+            endTime?: string;
+            attempts?: components["schemas"]["AttemptRecord"][];
+            outputs?: components["schemas"]["NamedValue"][];
+            /** @description For a composite: the number of items, branches or iterations. */
+            frameCount?: number;
+            /** @description The number of steps inside a composite or a frame, by status. */
+            counts?: components["schemas"]["NodeCounts"];
+            /** @description The number of cache hits inside the row; for a task, 1 if it was a hit. */
+            cachedCount?: number;
+            /** @description Whether the row is on the critical path: the chain of steps that has determined the duration of the run so far. */
+            isCritical?: boolean;
+            kind?: components["schemas"]["StepKind"];
         };
-        ListMembersRequest: Record<string, never>;
-        ListMembersResponse: {
-            /** @description Empty for a single coordinator. */
-            members?: components["schemas"]["Coordinator"][];
-        };
-        Coordinator: {
-            /** @description The coordinator's unique id in the cluster. */
-            replicaId?: number;
-            /** @description The address for clients and workers; empty if unknown. */
-            address?: string;
-            isLeader?: boolean;
-            /** @description Whether the coordinator votes in elections. A new member becomes a voter once it has caught up. */
-            isVoter?: boolean;
-            /** @description Whether the responding coordinator can reach this one. */
-            isReachable?: boolean;
-            /** @description The address for other coordinators, as in `--members`. */
-            peerAddress?: string;
-            /** @description Why the coordinator cannot use the shared store; empty if it can. */
-            storeError?: string;
+        /** @description An MLflow tracking server. */
+        TrackerConfig: {
+            /** @description Required. The tracking server. */
+            target?: components["schemas"]["ServiceTarget"];
+            /** @description Enables MLflow autologging. */
+            autolog?: boolean;
+            /** @description The MLflow run that the client has created. */
+            mlflowRunId?: string;
         };
         TransferLeadershipRequest: {
             /** @description The new leader, from ListMembers. Must be a reachable voter. */
             replicaId?: number;
         };
         TransferLeadershipResponse: Record<string, never>;
-        RemoveCoordinatorRequest: {
-            /** @description The coordinator to remove, from ListMembers. */
-            replicaId?: number;
+        /** @description Steps that keep their results, and the earlier attempts of the others. */
+        TransferredSteps: {
+            /** @description The generation in which the run continues; 0 for a new run. */
+            generation?: number;
+            steps?: components["schemas"]["NodeRecord"][];
         };
-        RemoveCoordinatorResponse: Record<string, never>;
-        GetBackupRequest: Record<string, never>;
-        GetBackupResponse: {
-            /** @description The next chunk of the backup file. */
-            data?: string;
+        /**
+         * @description The event that started a run. Of several conditions, it is the last that came to hold.
+         * @enum {string}
+         */
+        TriggerKind: "TRIGGER_KIND_UNSPECIFIED" | "TRIGGER_KIND_MANUAL" | "TRIGGER_KIND_SCHEDULE" | "TRIGGER_KIND_SUCCESS" | "TRIGGER_KIND_OBJECT" | "TRIGGER_KIND_BACKFILL" | "TRIGGER_KIND_PARENT";
+        UpdateBackfillRequest: {
+            id?: number;
+            /** @description Running, paused or cancelled. Cancelling also cancels the backfill's active runs. */
+            state?: components["schemas"]["BackfillState"];
         };
-        /** @enum {string} */
-        LeaseState: "LEASE_STATE_UNSPECIFIED" | "LEASE_STATE_QUEUED" | "LEASE_STATE_RUNNING" | "LEASE_STATE_FINISHED" | "LEASE_STATE_GONE";
-        /** @enum {string} */
-        Verdict: "VERDICT_UNSPECIFIED" | "VERDICT_KEEP" | "VERDICT_KILL" | "VERDICT_CANCEL" | "VERDICT_REPORT";
-        /** @enum {string} */
-        OutputSource: "OUTPUT_SOURCE_UNSPECIFIED" | "OUTPUT_SOURCE_FILE" | "OUTPUT_SOURCE_VARIABLE";
-        /** @enum {string} */
-        Reuse: "REUSE_UNSPECIFIED" | "REUSE_OWN_RESULT" | "REUSE_NOTHING";
-        GetNextRemovalRequest: {
-            workerId?: string;
-            /** @description The last removal that this worker has applied. The coordinator remembers it, so 0 also returns the next one. */
-            afterSequence?: number;
+        UpdateBackfillResponse: {
+            backfill?: components["schemas"]["Backfill"];
         };
-        Removal: {
-            /** @description Increases with each removal; 0 if there are no more. */
-            sequence?: number;
-            /** @description The fences of the attempts whose output must be deleted. */
-            fences?: number[];
-            /** @description The SHA-256 digests of files that no run references any more. */
-            digests?: string[];
-            /** @description No output of these attempts is older. */
-            earliestOutputTime?: string;
-            /** @description Output from before this time belongs to expired runs. */
-            outputCutoffTime?: string;
-        };
-        LeaseRequest: {
-            /** @description Position in this direction of the stream, from 1. The hello has 0. */
-            sequence?: number;
-            hello?: components["schemas"]["Hello"];
-            heartbeat?: components["schemas"]["Heartbeat"];
-            started?: components["schemas"]["StartedTrials"];
-            outcomes?: components["schemas"]["Outcomes"];
-            returned?: components["schemas"]["ReturnedLeases"];
-            /** @description The worker holds no lease of this function. Repeated until it gets one, or a `release`. */
-            idle?: components["schemas"]["ResidentFunction"];
-        };
-        LeaseResponse: {
-            /** @description Position in this direction of the stream, from 1. */
-            sequence?: number;
-            helloResponse?: components["schemas"]["HelloResponse"];
-            /** @description The sequence number of the heartbeat that is acknowledged. */
-            heartbeatAck?: number;
-            start?: components["schemas"]["StartTrials"];
-            /** @description Outcomes that are in the log, and returned leases that were taken back. */
-            recorded?: components["schemas"]["Fences"];
-            /** @description Outcomes that will never be recorded, because a newer lease or another outcome exists. */
-            rejected?: components["schemas"]["Fences"];
-            /** @description Stop these trials (TERM, grace, KILL) and report them cancelled. */
-            cancel?: components["schemas"]["Fences"];
-            /** @description Stop these trials and report no outcome: their leases have ended. */
-            kill?: components["schemas"]["Fences"];
-            /** @description Return these leases unless their trials have started. */
-            recall?: components["schemas"]["Fences"];
-            /** @description A newer incarnation of this worker exists. */
-            stale?: components["schemas"]["Stale"];
-            /** @description The answer to `idle` if there is no more work: end the function's resident processes. */
-            release?: components["schemas"]["ResidentFunction"];
-        };
-        Stale: Record<string, never>;
-        ResidentFunction: {
-            runNumber?: number;
-            /** @description As in `PythonFunction`. */
-            path?: string;
-        };
-        Fences: {
-            fences?: number[];
-        };
-        Hello: {
-            /** @description 16 bytes, generated once and stored in the worker's data directory. */
-            workerId?: string;
-            incarnation?: number;
-            incarnationNonce?: number;
-            name?: string;
-            cpuMillis?: number;
-            /** @description Sorted by key. */
-            labels?: components["schemas"]["Label"][];
-            held?: components["schemas"]["HeldLease"][];
-            /** @description Resources other than CPUs: memory in bytes, GPUs, and custom resources. */
-            resources?: components["schemas"]["ResourceAmount"][];
-            /** @description The version of the worker binary. */
-            binaryVersion?: string;
-            /** @description The version of this protocol that the worker speaks. */
-            protocolVersion?: number;
-            /** @description The time without contact after which its leases end. Defaults to the coordinator's setting. */
-            lostAfter?: string;
-            /** @description Why the worker currently accepts no leases; absent if it is healthy. */
-            unhealthyReason?: string;
-        };
-        Label: {
-            key?: string;
-            value?: string;
-        };
-        ResourceAmount: {
-            name?: string;
-            amount?: number;
-        };
-        HeldLease: {
-            fence?: number;
-            state?: components["schemas"]["LeaseState"];
-        };
-        HelloResponse: {
-            session?: number;
-            verdicts?: components["schemas"]["LeaseVerdict"][];
-        };
-        LeaseVerdict: {
-            fence?: number;
-            verdict?: components["schemas"]["Verdict"];
-        };
-        Heartbeat: {
-            /** @description The sequence numbers of the last messages received and sent on this stream. */
-            received?: number;
-            sent?: number;
-            /** @description XOR of the hashes of all leases that have started and are not yet reported. */
-            startedChecksum?: number;
-        };
-        StartedTrials: {
-            trials?: components["schemas"]["StartedTrial"][];
-        };
-        StartedTrial: {
-            fence?: number;
-            startTime?: string;
-        };
-        ReturnedLeases: {
-            leases?: components["schemas"]["ReturnedLease"][];
-        };
-        ReturnedLease: {
-            fence?: number;
-            /** @description The trial's process may have run, at least in part. */
-            started?: boolean;
-            /** @description Why the worker could not stage the trial, which therefore has not started. */
-            stagingFailure?: string;
-        };
-        Outcomes: {
-            outcomes?: components["schemas"]["Outcome"][];
-        };
-        Outcome: {
-            fence?: number;
-            status?: components["schemas"]["AttemptStatus"];
-            /** @description Set if the attempt failed. */
-            exitReason?: components["schemas"]["ExitReason"];
-            startTime?: string;
-            duration?: string;
-            outputs?: components["schemas"]["TrialOutput"][];
-            log?: components["schemas"]["LogRange"];
-            lastLines?: string;
-        };
-        TrialOutput: {
-            name?: string;
-            /** @description JSON, formatted exactly like Python's `json.dumps`. */
-            json?: string;
-            source?: components["schemas"]["OutputSource"];
-            kind?: components["schemas"]["OutputKind"];
-        };
-        StartTrials: {
-            /** @description In order: an entry refers only to earlier definitions. */
-            entries?: components["schemas"]["StartEntry"][];
-        };
-        StartEntry: {
-            task?: components["schemas"]["TaskDefinition"];
-            scope?: components["schemas"]["ScopeDefinition"];
-            trial?: components["schemas"]["StartTrial"];
-        };
-        TaskDefinition: {
-            slot?: number;
-            /** @description A `Task` in its canonical bytes. */
-            task?: string;
-            /** @description The `DeclaredTypes` of its graph. */
-            declaredTypes?: string;
-        };
-        ScopeDefinition: {
-            slot?: number;
-            scope?: components["schemas"]["Scope"];
-        };
-        Scope: {
-            values?: components["schemas"]["NamedValue"][];
-            /** @description The slot of the underlying scope. */
-            base?: number;
-            /** @description The rank of each value. Where artifacts contain the same path, the higher rank wins. */
-            ranks?: number[];
-        };
-        StartTrial: {
-            fence?: number;
-            /** @description The slot of the task. */
-            task?: number;
-            scope?: components["schemas"]["Scope"];
-            runNumber?: number;
+        WatchRunRequest: {
             runId?: string;
-            tag?: string;
-            /** @description The dot path of the step. */
-            path?: string;
-            node?: number;
-            attempt?: number;
-            /** @description For each map around the step, outermost first: the index of its item, and the names of the item and of the list. A matrix has several of each, separated by spaces. */
-            indices?: number[];
-            items?: string[];
-            grantIndex?: number;
-            lists?: string[];
-            /** @description SHA-256 of the root of the run's code snapshot. Without one the step runs in place. */
-            codeSnapshot?: string;
-            /** @description A Unix time that distinguishes the run's trace from those of other runs with the same id. */
-            originMicros?: number;
-            /** @description The Unix time for which a schedule has started the run. */
-            scheduledMicros?: number;
-            /** @description For failure handlers and finalizers: how the preceding steps ended. */
-            precedingSteps?: components["schemas"]["PrecedingSteps"];
-            /** @description For traced steps: the stable name of the run's project, which is part of their keys. */
-            project?: string;
-            /** @description SHA-256 of the root of the snapshot of a run whose steps run in place. */
-            inPlaceSnapshot?: string;
-            /** @description For traced steps: which earlier results the worker may return instead of running the step. */
-            reuse?: components["schemas"]["Reuse"];
+            /** @description Sends every change of every node. By default only the ends of steps are sent, and within maps only those that did not succeed. */
+            allChanges?: boolean;
+            /** @description Resumes a stream: first replays the changes from this log index on. Pass the highest `index` received so far. One log entry can cause several changes, so some may be duplicates. */
+            afterIndex?: number;
         };
-        StoreLogsRequest: {
-            /** @description Set only in the first message. */
-            workerId?: string;
-            segment?: number;
-            offset?: number;
-            data?: string;
-            /** @description Why this worker currently cannot start steps or store their files; empty if it can. Sent when it changes, in a message without data. */
-            hostError?: string;
-        };
-        StoreLogsResponse: {
-            /** @description In the first response: all segments of this worker. Later: those that grew. */
-            segments?: components["schemas"]["StoredSegment"][];
-            /** @description Unsolicited: the worker should call GetNextRemoval. */
-            hasRemovals?: boolean;
-        };
-        StoredSegment: {
-            segment?: number;
-            /** @description Bytes from the start of the segment that the coordinator has. */
-            length?: number;
+        WatchRunResponse: {
+            started?: components["schemas"]["RunStarted"];
+            step?: components["schemas"]["StepChange"];
+            missed?: components["schemas"]["ChangesMissed"];
+            ended?: components["schemas"]["RunEnded"];
         };
         /** @enum {string} */
         WorkerStatus: "WORKER_STATUS_UNSPECIFIED" | "WORKER_STATUS_READY" | "WORKER_STATUS_DISCONNECTED" | "WORKER_STATUS_LOST" | "WORKER_STATUS_UNHEALTHY";
-        ListWorkersRequest: Record<string, never>;
-        ListWorkersResponse: {
-            workers?: components["schemas"]["WorkerSummary"][];
-        };
+        /** @description A worker's status, capacity and current load. */
         WorkerSummary: {
             /** @description 16 bytes, generated once and stored in the worker's data directory. */
             workerId?: string;
             /** @description The name given when the worker was started. Not necessarily unique. */
             name?: string;
             status?: components["schemas"]["WorkerStatus"];
+            /** @example 1.5s */
             timeSinceContact?: string;
             /** @description A draining worker gets no new steps. */
             draining?: boolean;
@@ -2688,284 +2508,18 @@ export interface components {
             leaseCount?: number;
             /** @description The worker's version of Dagmar. */
             binaryVersion?: string;
-            /** @description The time until its host's job scheduler terminates the worker; absent if unknown. */
+            /**
+             * @description The time until its host's job scheduler terminates the worker; absent if unknown.
+             * @example 1.5s
+             */
             remainingLifetime?: string;
             /** @description Why the worker accepts no steps; set with WORKER_STATUS_UNHEALTHY. */
             unhealthyReason?: string;
-            /** @description The time without contact after which its steps run elsewhere. */
+            /**
+             * @description The time without contact after which its steps run elsewhere.
+             * @example 1.5s
+             */
             lostAfter?: string;
-        };
-        GetQueueRequest: {
-            /** @description Counts steps with different time limits separately. */
-            groupByTimeLimit?: boolean;
-        };
-        GetQueueResponse: {
-            /** @description Sorted by number of steps, descending. */
-            groups?: components["schemas"]["QueuedSteps"][];
-        };
-        QueuedSteps: {
-            stepCount?: number;
-            /** @description The CPUs that each step needs, in thousandths. */
-            cpuMillis?: number;
-            /** @description Memory in bytes, GPUs, and custom resources. */
-            resources?: components["schemas"]["ResourceAmount"][];
-            /** @description Labels that the worker must have. */
-            labels?: components["schemas"]["Label"][];
-            /** @description The longest time limit among them; absent if any step has none. */
-            timeLimit?: string;
-            /** @description Workers that could run these steps, but are busy with others. */
-            busyWorkerCount?: number;
-            /** @description Workers that lack the resources even when idle. */
-            undersizedWorkerCount?: number;
-            /** @description Workers without these labels. */
-            unlabeledWorkerCount?: number;
-            /** @description Workers that accept no steps because they are draining. */
-            drainingWorkerCount?: number;
-            /** @description Workers that are out of contact. */
-            disconnectedWorkerCount?: number;
-            /** @description Workers that accept no steps because they are unhealthy. */
-            unhealthyWorkerCount?: number;
-        };
-        DrainWorkerRequest: {
-            /** @description The worker, from ListWorkers. */
-            workerId?: string;
-            /** @description Cancels an earlier drain. */
-            undrain?: boolean;
-        };
-        DrainWorkerResponse: Record<string, never>;
-        RemoveWorkerRequest: {
-            /** @description The worker, from ListWorkers. */
-            workerId?: string;
-        };
-        RemoveWorkerResponse: Record<string, never>;
-        PutCacheEntriesRequest: {
-            /** @description The lease number of the attempt. */
-            fence?: number;
-            /** @description What to put in front of each entry. */
-            entries?: components["schemas"]["KeyedCacheEntry"][];
-        };
-        KeyedCacheEntry: {
-            /** @description A SHA-256. */
-            key?: string;
-            /** @description A list of traces, in its stored form with a checksum. */
-            entry?: string;
-        };
-        PutCacheEntriesResponse: Record<string, never>;
-        GetCacheEntryRequest: {
-            /** @description The key that was passed to PutCacheEntries. */
-            key?: string;
-        };
-        GetCacheEntryResponse: {
-            /** @description The entry in its stored form. An unknown key has an entry without traces. */
-            entry?: string;
-        };
-        GetCacheSaltRequest: Record<string, never>;
-        GetCacheSaltResponse: {
-            /** @description 32 bytes. */
-            salt?: string;
-        };
-        PutCheckpointRequest: {
-            /** @description The SHA-256 of the step and its inputs. */
-            key?: string;
-            /** @description The lease number of the attempt. The request is ignored if the recorded checkpoint has a higher one. */
-            fence?: number;
-            /** @description The SHA-256 of the blob that lists the checkpoint's files. Empty if the step no longer needs them. */
-            digest?: string;
-            /** @description The step's run. The files are deleted with it. */
-            runId?: string;
-        };
-        PutCheckpointResponse: Record<string, never>;
-        GetCheckpointRequest: {
-            /** @description The SHA-256 of the step and its inputs. */
-            key?: string;
-        };
-        GetCheckpointResponse: {
-            /** @description The SHA-256 of the blob that lists the checkpoint's files. Empty if there is no checkpoint. */
-            digest?: string;
-        };
-        FindMissingBlobsRequest: {
-            /** @description The SHA-256 of each blob to check. A request can have 100,000. */
-            digests?: string[];
-        };
-        FindMissingBlobsResponse: {
-            /** @description The SHA-256 of each blob that must be uploaded. */
-            digests?: string[];
-        };
-        BlobChunk: {
-            /** @description The SHA-256 of the whole blob. */
-            digest?: string;
-            data?: string;
-            /** @description True for the last chunk of the blob. */
-            isLast?: boolean;
-        };
-        GetUploadOffsetRequest: {
-            /** @description The SHA-256 of the whole blob. */
-            digest?: string;
-        };
-        GetUploadOffsetResponse: {
-            /** @description The offset at which PutBlobParts can continue. */
-            offset?: number;
-        };
-        BlobPart: {
-            /** @description The SHA-256 of the whole blob. */
-            digest?: string;
-            /** @description The position of `data` in the blob: the end of the previous part. In the first part of a stream, at most the result of GetUploadOffset. */
-            offset?: number;
-            data?: string;
-            /** @description True for the last part of the blob. */
-            isLast?: boolean;
-        };
-        PutBlobsResponse: {
-            /** @description Blobs were deleted recently, so the last FindMissingBlobs response may be out of date. */
-            hasRecentDeletions?: boolean;
-        };
-        GetBlobsRequest: {
-            /** @description The SHA-256 of each blob to download. */
-            digests?: string[];
-        };
-        GetStoreRequest: Record<string, never>;
-        GetStoreResponse: {
-            /** @description `s3://BUCKET/PREFIX` or `file:///DIRECTORY`. If empty, all blobs go through this service. */
-            url?: string;
-            /** @description The content of the store's `dagmar-store` object. If it differs or is missing on a host, the URL refers to a different store there. */
-            storeId?: string;
-        };
-        /** @enum {string} */
-        Role: "ROLE_UNSPECIFIED" | "ROLE_VIEWER" | "ROLE_SUBMITTER" | "ROLE_OPERATOR" | "ROLE_ADMIN" | "ROLE_WORKER" | "ROLE_PEER";
-        JoinRequest: {
-            /** @description A join token from CreateToken. */
-            token?: string;
-            /** @description A PKCS #10 request in DER. Only its public key is used. */
-            signingRequest?: string;
-            /** @description The user's name. Workers are assigned one by the coordinator. */
-            name?: string;
-        };
-        JoinResponse: {
-            /** @description The member's X.509 certificate, in PEM. */
-            certificate?: string;
-            /** @description The certificate of the cluster's certificate authority, whose hash is in the token. */
-            caCertificate?: string;
-        };
-        RenewCertificateRequest: {
-            /** @description A PKCS #10 request in DER. Only its public key is used. */
-            signingRequest?: string;
-        };
-        RenewCertificateResponse: {
-            /** @description The new X.509 certificate, in PEM. */
-            certificate?: string;
-            /** @description The certificate of the cluster's certificate authority, in PEM. */
-            caCertificate?: string;
-        };
-        CreateTokenRequest: {
-            /** @description The role that the token grants. */
-            role?: components["schemas"]["Role"];
-            /** @description How long the token is valid. Defaults to one hour, or 90 days for an API token. */
-            ttl?: string;
-            /** @description How many members may join with the token. Defaults to 1. */
-            maxUses?: number;
-            /** @description If set, creates an API token for a client with this name, instead of a join token. The client sends it as `authorization: Bearer TOKEN`. */
-            clientName?: string;
-        };
-        CreateTokenResponse: {
-            token?: string;
-            /** @description The coordinator's address for other machines; empty if it serves this machine only. */
-            address?: string;
-            expireTime?: string;
-        };
-        RemoveMemberRequest: {
-            /** @description The name in the member's certificate, such as `anna@laptop`. */
-            name?: string;
-        };
-        RemoveMemberResponse: Record<string, never>;
-        Pool: {
-            name?: string;
-            /** @description The number of slots. Absent if steps use the pool, but it is not defined. */
-            size?: number;
-            /** @description The slots in use. Exceeds `size` for a while after the pool has shrunk. */
-            usedCount?: number;
-            /** @description The steps that are ready and have no slot yet. Absent for the pools of a directory. */
-            waitingCount?: number;
-            /** @description At most 100 of the steps that hold a slot, as `RUN/STEP`. */
-            holders?: string[];
-        };
-        SetPoolRequest: {
-            name?: string;
-            /** @description Required. The number of slots; with 0, no further step starts. */
-            size?: number;
-        };
-        SetPoolResponse: Record<string, never>;
-        ListPoolsRequest: Record<string, never>;
-        ListPoolsResponse: {
-            /** @description Sorted by name. */
-            pools?: components["schemas"]["Pool"][];
-        };
-        RemovePoolRequest: {
-            name?: string;
-        };
-        RemovePoolResponse: Record<string, never>;
-        HandshakeRequest: {
-            /** @description The caller and its own address. The callee's list may be out of date. */
-            caller?: components["schemas"]["PeerAddress"];
-        };
-        HandshakeResponse: {
-            /** @description A random id of this process, by which a coordinator recognizes its own address. */
-            instanceId?: string;
-            /** @description The id of the responding member, which is derived from its storage id. */
-            replicaId?: number;
-            /** @description Empty if the member does not belong to a cluster yet. */
-            clusterId?: string;
-            members?: components["schemas"]["PeerAddress"][];
-            /** @description Whether its disk is nearly full, in which case another member should lead. */
-            lowDiskSpace?: boolean;
-            /** @description The address for clients and workers, if it differs from the one for coordinators. */
-            publicAddress?: string;
-            /** @description The highest rule level that its binary supports. */
-            ruleLevel?: number;
-            /** @description Recent checksums of its state, which members compare. */
-            stateChecksums?: components["schemas"]["StateChecksum"][];
-            /** @description Why it cannot use the shared store, in which case another member should lead. Empty if it can. */
-            storeError?: string;
-            /** @description Its clock, in microseconds since the Unix epoch. */
-            clockMicros?: number;
-        };
-        StateChecksum: {
-            /** @description The last entry of a block. */
-            index?: number;
-            hash?: number;
-        };
-        PeerAddress: {
-            replicaId?: number;
-            /** @description Empty if unknown. */
-            address?: string;
-        };
-        AddLearnerRequest: {
-            replicaId?: number;
-        };
-        AddLearnerResponse: Record<string, never>;
-        SendRaftMessagesRequest: {
-            /** @description Identifies sender and receiver. Set in the first message, which carries nothing else. */
-            header?: components["schemas"]["StreamHeader"];
-            /** @description An opaque Raft message. */
-            data?: string;
-        };
-        StreamHeader: {
-            clusterId?: string;
-            from?: number;
-            to?: number;
-        };
-        SendRaftMessagesResponse: Record<string, never>;
-        InstallSnapshotRequest: {
-            /** @description In the first message, together with `raft_message`. */
-            header?: components["schemas"]["StreamHeader"];
-            /** @description The Raft message that announces the snapshot. */
-            raftMessage?: string;
-            chunk?: string;
-            /** @description Set in the last message. Without it, the snapshot is incomplete. */
-            isLast?: boolean;
-        };
-        InstallSnapshotResponse: {
-            /** @description The number of chunks that need not be sent again. */
-            receivedChunkCount?: number;
         };
     };
     responses: never;
@@ -2974,359 +2528,268 @@ export interface components {
     headers: never;
     pathItems: never;
 }
-export type CauseKind = components['schemas']['CauseKind'];
-export type Relevance = components['schemas']['Relevance'];
-export type ArtifactKind = components['schemas']['ArtifactKind'];
-export type LineageItemKind = components['schemas']['LineageItemKind'];
-export type GetRunLogRequest = components['schemas']['GetRunLogRequest'];
-export type GetRunLogResponse = components['schemas']['GetRunLogResponse'];
-export type DiffRunsRequest = components['schemas']['DiffRunsRequest'];
-export type DiffRunsResponse = components['schemas']['DiffRunsResponse'];
-export type Cause = components['schemas']['Cause'];
-export type StepDifference = components['schemas']['StepDifference'];
-export type Difference = components['schemas']['Difference'];
-export type Artifact = components['schemas']['Artifact'];
-export type PackLocation = components['schemas']['PackLocation'];
-export type ArtifactSelector = components['schemas']['ArtifactSelector'];
-export type ListArtifactsRequest = components['schemas']['ListArtifactsRequest'];
-export type ListArtifactsResponse = components['schemas']['ListArtifactsResponse'];
-export type GetArtifactRequest = components['schemas']['GetArtifactRequest'];
-export type GetArtifactResponse = components['schemas']['GetArtifactResponse'];
-export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
-export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
-export type GetLineageRequest = components['schemas']['GetLineageRequest'];
-export type GetLineageResponse = components['schemas']['GetLineageResponse'];
-export type LineageStep = components['schemas']['LineageStep'];
-export type LineageItem = components['schemas']['LineageItem'];
-export type FileVersion = components['schemas']['FileVersion'];
-export type CancelRunRequest = components['schemas']['CancelRunRequest'];
-export type CancelRunResponse = components['schemas']['CancelRunResponse'];
-export type PauseRunRequest = components['schemas']['PauseRunRequest'];
-export type PauseRunResponse = components['schemas']['PauseRunResponse'];
+export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
+export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
+export type ApprovalDecision = components['schemas']['ApprovalDecision'];
+export type ApprovalPrompt = components['schemas']['ApprovalPrompt'];
 export type ApproveStepRequest = components['schemas']['ApproveStepRequest'];
 export type ApproveStepResponse = components['schemas']['ApproveStepResponse'];
-export type GetCallerRequest = components['schemas']['GetCallerRequest'];
-export type GetCallerResponse = components['schemas']['GetCallerResponse'];
+export type Artifact = components['schemas']['Artifact'];
+export type ArtifactKind = components['schemas']['ArtifactKind'];
+export type ArtifactSelector = components['schemas']['ArtifactSelector'];
+export type AttemptEnd = components['schemas']['AttemptEnd'];
+export type AttemptMetrics = components['schemas']['AttemptMetrics'];
+export type AttemptRecord = components['schemas']['AttemptRecord'];
+export type AttemptStatus = components['schemas']['AttemptStatus'];
+export type AttentionItem = components['schemas']['AttentionItem'];
+export type AttentionKind = components['schemas']['AttentionKind'];
+export type Backfill = components['schemas']['Backfill'];
+export type BackfillFilter = components['schemas']['BackfillFilter'];
+export type BackfillState = components['schemas']['BackfillState'];
+export type BlobChunk = components['schemas']['BlobChunk'];
+export type CacheLookup = components['schemas']['CacheLookup'];
+export type CancelRunRequest = components['schemas']['CancelRunRequest'];
+export type CancelRunResponse = components['schemas']['CancelRunResponse'];
+export type Cause = components['schemas']['Cause'];
+export type CauseKind = components['schemas']['CauseKind'];
+export type ChangesMissed = components['schemas']['ChangesMissed'];
+export type Checkpoint = components['schemas']['Checkpoint'];
+export type CodeIdentity = components['schemas']['CodeIdentity'];
+export type CollectGarbageRequest = components['schemas']['CollectGarbageRequest'];
+export type CollectGarbageResponse = components['schemas']['CollectGarbageResponse'];
+export type Coordinator = components['schemas']['Coordinator'];
+export type CreateArtifactUrlRequest = components['schemas']['CreateArtifactUrlRequest'];
+export type CreateArtifactUrlResponse = components['schemas']['CreateArtifactUrlResponse'];
+export type CreateBackfillRequest = components['schemas']['CreateBackfillRequest'];
+export type CreateBackfillResponse = components['schemas']['CreateBackfillResponse'];
+export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
+export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
+export type DeployPipelineRequest = components['schemas']['DeployPipelineRequest'];
+export type DeployPipelineResponse = components['schemas']['DeployPipelineResponse'];
+export type DiagramEdge = components['schemas']['DiagramEdge'];
+export type DiagramNode = components['schemas']['DiagramNode'];
+export type DiffPipelineVersionsRequest = components['schemas']['DiffPipelineVersionsRequest'];
+export type DiffPipelineVersionsResponse = components['schemas']['DiffPipelineVersionsResponse'];
+export type DiffRunsRequest = components['schemas']['DiffRunsRequest'];
+export type DiffRunsResponse = components['schemas']['DiffRunsResponse'];
+export type Difference = components['schemas']['Difference'];
+export type Digest = components['schemas']['Digest'];
+export type DrainWorkerRequest = components['schemas']['DrainWorkerRequest'];
+export type DrainWorkerResponse = components['schemas']['DrainWorkerResponse'];
+export type EdgeKind = components['schemas']['EdgeKind'];
+export type EstimateEndTimeRequest = components['schemas']['EstimateEndTimeRequest'];
+export type EstimateEndTimeResponse = components['schemas']['EstimateEndTimeResponse'];
+export type ExecutorConfig = components['schemas']['ExecutorConfig'];
+export type ExitReason = components['schemas']['ExitReason'];
 export type ExplainRunRequest = components['schemas']['ExplainRunRequest'];
 export type ExplainRunResponse = components['schemas']['ExplainRunResponse'];
 export type Explanation = components['schemas']['Explanation'];
-export type ApprovalPrompt = components['schemas']['ApprovalPrompt'];
-export type ShownArtifact = components['schemas']['ShownArtifact'];
-export type TriggerKind = components['schemas']['TriggerKind'];
-export type RunContext = components['schemas']['RunContext'];
-export type RunDeployment = components['schemas']['RunDeployment'];
-export type ParentRun = components['schemas']['ParentRun'];
-export type Partition = components['schemas']['Partition'];
-export type PythonPipeline = components['schemas']['PythonPipeline'];
-export type Submitter = components['schemas']['Submitter'];
-export type Digest = components['schemas']['Digest'];
-export type ExecutorConfig = components['schemas']['ExecutorConfig'];
-export type StoreConfig = components['schemas']['StoreConfig'];
-export type SecretsConfig = components['schemas']['SecretsConfig'];
-export type TrackerConfig = components['schemas']['TrackerConfig'];
-export type NotifierConfig = components['schemas']['NotifierConfig'];
-export type ServiceTarget = components['schemas']['ServiceTarget'];
-export type CodeIdentity = components['schemas']['CodeIdentity'];
-export type ReplacedSnapshot = components['schemas']['ReplacedSnapshot'];
-export type FreshDirectory = components['schemas']['FreshDirectory'];
-export type Reproduction = components['schemas']['Reproduction'];
-export type ImageDigests = components['schemas']['ImageDigests'];
-export type RunTransfer = components['schemas']['RunTransfer'];
-export type Checkpoint = components['schemas']['Checkpoint'];
-export type PrecedingSteps = components['schemas']['PrecedingSteps'];
-export type PartitionPeriod = components['schemas']['PartitionPeriod'];
-export type AlertEvent = components['schemas']['AlertEvent'];
-export type FinalizerKind = components['schemas']['FinalizerKind'];
-export type NodeKind = components['schemas']['NodeKind'];
-export type EdgeKind = components['schemas']['EdgeKind'];
-export type ReplayMode = components['schemas']['ReplayMode'];
-export type ReturnKind = components['schemas']['ReturnKind'];
-export type Shell = components['schemas']['Shell'];
-export type ParameterKind = components['schemas']['ParameterKind'];
-export type Graph = components['schemas']['Graph'];
-export type PipelineSettings = components['schemas']['PipelineSettings'];
-export type Partitioning = components['schemas']['Partitioning'];
-export type ScheduleTrigger = components['schemas']['ScheduleTrigger'];
-export type ObjectTrigger = components['schemas']['ObjectTrigger'];
-export type AlertRule = components['schemas']['AlertRule'];
-export type StepDescription = components['schemas']['StepDescription'];
-export type Condition = components['schemas']['Condition'];
-export type Section = components['schemas']['Section'];
-export type Task = components['schemas']['Task'];
-export type Replay = components['schemas']['Replay'];
-export type CachePolicy = components['schemas']['CachePolicy'];
-export type PollPolicy = components['schemas']['PollPolicy'];
-export type WaitStep = components['schemas']['WaitStep'];
-export type ApprovalWait = components['schemas']['ApprovalWait'];
-export type ChildRun = components['schemas']['ChildRun'];
-export type Arguments = components['schemas']['Arguments'];
-export type PythonEnvironment = components['schemas']['PythonEnvironment'];
-export type PythonPin = components['schemas']['PythonPin'];
-export type Secrets = components['schemas']['Secrets'];
-export type SecretsManager = components['schemas']['SecretsManager'];
-export type SecretVariables = components['schemas']['SecretVariables'];
-export type PythonFunction = components['schemas']['PythonFunction'];
-export type Notebook = components['schemas']['Notebook'];
-export type Return = components['schemas']['Return'];
-export type Catalog = components['schemas']['Catalog'];
-export type Argv = components['schemas']['Argv'];
-export type Script = components['schemas']['Script'];
-export type Variable = components['schemas']['Variable'];
-export type Noop = components['schemas']['Noop'];
-export type Backoff = components['schemas']['Backoff'];
-export type Resources = components['schemas']['Resources'];
-export type ResourceRequest = components['schemas']['ResourceRequest'];
-export type Composite = components['schemas']['Composite'];
-export type Map = components['schemas']['Map'];
-export type Dimension = components['schemas']['Dimension'];
-export type FailureAllowance = components['schemas']['FailureAllowance'];
-export type Branch = components['schemas']['Branch'];
-export type Parallel = components['schemas']['Parallel'];
-export type Nested = components['schemas']['Nested'];
-export type Dynamic = components['schemas']['Dynamic'];
-export type DynamicSection = components['schemas']['DynamicSection'];
-export type Argument = components['schemas']['Argument'];
-export type Conditional = components['schemas']['Conditional'];
-export type Loop = components['schemas']['Loop'];
-export type Parameter = components['schemas']['Parameter'];
-export type DeclaredTypes = components['schemas']['DeclaredTypes'];
-export type StepAction = components['schemas']['StepAction'];
-export type RunPlan = components['schemas']['RunPlan'];
-export type PlannedStep = components['schemas']['PlannedStep'];
-export type RunStatus = components['schemas']['RunStatus'];
-export type RunState = components['schemas']['RunState'];
-export type NodeStatus = components['schemas']['NodeStatus'];
-export type AttemptStatus = components['schemas']['AttemptStatus'];
-export type OutputKind = components['schemas']['OutputKind'];
-export type ReproductionVerdict = components['schemas']['ReproductionVerdict'];
-export type ReproducedOutputResult = components['schemas']['ReproducedOutputResult'];
-export type Error = components['schemas']['Error'];
-export type NamedValue = components['schemas']['NamedValue'];
-export type NodeCounts = components['schemas']['NodeCounts'];
-export type RunSummary = components['schemas']['RunSummary'];
-export type RunRecord = components['schemas']['RunRecord'];
-export type NodeRecord = components['schemas']['NodeRecord'];
-export type ApprovalDecision = components['schemas']['ApprovalDecision'];
-export type AttemptRecord = components['schemas']['AttemptRecord'];
-export type ExitReason = components['schemas']['ExitReason'];
-export type LogRange = components['schemas']['LogRange'];
+export type FileVersion = components['schemas']['FileVersion'];
+export type FindMissingBlobsRequest = components['schemas']['FindMissingBlobsRequest'];
+export type FindMissingBlobsResponse = components['schemas']['FindMissingBlobsResponse'];
 export type FrameRecord = components['schemas']['FrameRecord'];
-export type RepeatedFrames = components['schemas']['RepeatedFrames'];
-export type RunLogEntry = components['schemas']['RunLogEntry'];
-export type SubmitRunRequest = components['schemas']['SubmitRunRequest'];
-export type TransferredSteps = components['schemas']['TransferredSteps'];
-export type SubmitRunResponse = components['schemas']['SubmitRunResponse'];
-export type PlanRunRequest = components['schemas']['PlanRunRequest'];
-export type PlanRunResponse = components['schemas']['PlanRunResponse'];
-export type RetryRunRequest = components['schemas']['RetryRunRequest'];
-export type MarkSucceeded = components['schemas']['MarkSucceeded'];
-export type RetryRunResponse = components['schemas']['RetryRunResponse'];
-export type ReproduceRunRequest = components['schemas']['ReproduceRunRequest'];
-export type ReproduceRunResponse = components['schemas']['ReproduceRunResponse'];
-export type GetReproductionReportRequest = components['schemas']['GetReproductionReportRequest'];
-export type GetReproductionReportResponse = components['schemas']['GetReproductionReportResponse'];
-export type ReproducedOutput = components['schemas']['ReproducedOutput'];
-export type ReproductionCaveat = components['schemas']['ReproductionCaveat'];
-export type ResolveRunRequest = components['schemas']['ResolveRunRequest'];
-export type ResolveRunResponse = components['schemas']['ResolveRunResponse'];
-export type ResumeRunRequest = components['schemas']['ResumeRunRequest'];
-export type ResumeRunResponse = components['schemas']['ResumeRunResponse'];
-export type ListRunsRequest = components['schemas']['ListRunsRequest'];
-export type ListRunsResponse = components['schemas']['ListRunsResponse'];
-export type RunParameters = components['schemas']['RunParameters'];
-export type GetRunRequest = components['schemas']['GetRunRequest'];
-export type GetRunResponse = components['schemas']['GetRunResponse'];
-export type RunLogEntries = components['schemas']['RunLogEntries'];
-export type GetProgressRequest = components['schemas']['GetProgressRequest'];
-export type GetProgressResponse = components['schemas']['GetProgressResponse'];
-export type StepProgress = components['schemas']['StepProgress'];
-export type WatchRunRequest = components['schemas']['WatchRunRequest'];
-export type WatchRunResponse = components['schemas']['WatchRunResponse'];
-export type RunStarted = components['schemas']['RunStarted'];
-export type StepChange = components['schemas']['StepChange'];
-export type AttemptEnd = components['schemas']['AttemptEnd'];
-export type ChangesMissed = components['schemas']['ChangesMissed'];
-export type RunEnded = components['schemas']['RunEnded'];
-export type GetMetricsRequest = components['schemas']['GetMetricsRequest'];
-export type GetMetricsResponse = components['schemas']['GetMetricsResponse'];
-export type AttemptMetrics = components['schemas']['AttemptMetrics'];
-export type Metric = components['schemas']['Metric'];
-export type MetricPoint = components['schemas']['MetricPoint'];
-export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
-export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
-export type LogEnd = components['schemas']['LogEnd'];
-export type RemoveRunsRequest = components['schemas']['RemoveRunsRequest'];
-export type RetentionPolicy = components['schemas']['RetentionPolicy'];
-export type RemoveRunsResponse = components['schemas']['RemoveRunsResponse'];
-export type CollectGarbageRequest = components['schemas']['CollectGarbageRequest'];
-export type CollectGarbageResponse = components['schemas']['CollectGarbageResponse'];
-export type EstimateEndTimeRequest = components['schemas']['EstimateEndTimeRequest'];
-export type EstimateEndTimeResponse = components['schemas']['EstimateEndTimeResponse'];
-export type PartitionState = components['schemas']['PartitionState'];
-export type BackfillFilter = components['schemas']['BackfillFilter'];
-export type BackfillState = components['schemas']['BackfillState'];
-export type DeployPipelineRequest = components['schemas']['DeployPipelineRequest'];
-export type DeployPipelineResponse = components['schemas']['DeployPipelineResponse'];
-export type ListPipelinesRequest = components['schemas']['ListPipelinesRequest'];
-export type ListPipelinesResponse = components['schemas']['ListPipelinesResponse'];
-export type GetPipelineRequest = components['schemas']['GetPipelineRequest'];
-export type GetPipelineResponse = components['schemas']['GetPipelineResponse'];
-export type DiffPipelineVersionsRequest = components['schemas']['DiffPipelineVersionsRequest'];
-export type DiffPipelineVersionsResponse = components['schemas']['DiffPipelineVersionsResponse'];
-export type StartPipelineRequest = components['schemas']['StartPipelineRequest'];
-export type StartPipelineResponse = components['schemas']['StartPipelineResponse'];
-export type PausePipelineRequest = components['schemas']['PausePipelineRequest'];
-export type PausePipelineResponse = components['schemas']['PausePipelineResponse'];
-export type RollBackPipelineRequest = components['schemas']['RollBackPipelineRequest'];
-export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
-export type RemovePipelineRequest = components['schemas']['RemovePipelineRequest'];
-export type RemovePipelineResponse = components['schemas']['RemovePipelineResponse'];
-export type CreateBackfillRequest = components['schemas']['CreateBackfillRequest'];
-export type CreateBackfillResponse = components['schemas']['CreateBackfillResponse'];
-export type ListBackfillsRequest = components['schemas']['ListBackfillsRequest'];
-export type ListBackfillsResponse = components['schemas']['ListBackfillsResponse'];
-export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
-export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
-export type PipelineSummary = components['schemas']['PipelineSummary'];
-export type PipelineVersion = components['schemas']['PipelineVersion'];
-export type PipelineRun = components['schemas']['PipelineRun'];
-export type PartitionStatus = components['schemas']['PartitionStatus'];
-export type Backfill = components['schemas']['Backfill'];
-export type RunSource = components['schemas']['RunSource'];
-export type GetSessionRequest = components['schemas']['GetSessionRequest'];
-export type GetSessionResponse = components['schemas']['GetSessionResponse'];
-export type CreateArtifactUrlRequest = components['schemas']['CreateArtifactUrlRequest'];
-export type CreateArtifactUrlResponse = components['schemas']['CreateArtifactUrlResponse'];
-export type AttentionKind = components['schemas']['AttentionKind'];
-export type ListPipelineOverviewsRequest = components['schemas']['ListPipelineOverviewsRequest'];
-export type ListPipelineOverviewsResponse = components['schemas']['ListPipelineOverviewsResponse'];
-export type PipelineOverview = components['schemas']['PipelineOverview'];
-export type ListAttentionItemsRequest = components['schemas']['ListAttentionItemsRequest'];
-export type ListAttentionItemsResponse = components['schemas']['ListAttentionItemsResponse'];
-export type AttentionItem = components['schemas']['AttentionItem'];
-export type StepKind = components['schemas']['StepKind'];
-export type GetTimelineRequest = components['schemas']['GetTimelineRequest'];
-export type GetTimelineResponse = components['schemas']['GetTimelineResponse'];
-export type TimelineRow = components['schemas']['TimelineRow'];
-export type GetDiagramRequest = components['schemas']['GetDiagramRequest'];
-export type GetDiagramResponse = components['schemas']['GetDiagramResponse'];
-export type DiagramNode = components['schemas']['DiagramNode'];
-export type DiagramEdge = components['schemas']['DiagramEdge'];
-export type GetStepRequest = components['schemas']['GetStepRequest'];
-export type GetStepResponse = components['schemas']['GetStepResponse'];
-export type StepSetting = components['schemas']['StepSetting'];
-export type SourceFile = components['schemas']['SourceFile'];
-export type StepEnvironment = components['schemas']['StepEnvironment'];
-export type CacheLookup = components['schemas']['CacheLookup'];
-export type ListFailuresRequest = components['schemas']['ListFailuresRequest'];
-export type ListFailuresResponse = components['schemas']['ListFailuresResponse'];
-export type StepFailure = components['schemas']['StepFailure'];
-export type ListItemsRequest = components['schemas']['ListItemsRequest'];
-export type ListItemsResponse = components['schemas']['ListItemsResponse'];
-export type Item = components['schemas']['Item'];
-export type GetStatusRequest = components['schemas']['GetStatusRequest'];
-export type GetStatusResponse = components['schemas']['GetStatusResponse'];
-export type ListMembersRequest = components['schemas']['ListMembersRequest'];
-export type ListMembersResponse = components['schemas']['ListMembersResponse'];
-export type Coordinator = components['schemas']['Coordinator'];
-export type TransferLeadershipRequest = components['schemas']['TransferLeadershipRequest'];
-export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
-export type RemoveCoordinatorRequest = components['schemas']['RemoveCoordinatorRequest'];
-export type RemoveCoordinatorResponse = components['schemas']['RemoveCoordinatorResponse'];
+export type FreshDirectory = components['schemas']['FreshDirectory'];
+export type GetArtifactRequest = components['schemas']['GetArtifactRequest'];
+export type GetArtifactResponse = components['schemas']['GetArtifactResponse'];
 export type GetBackupRequest = components['schemas']['GetBackupRequest'];
 export type GetBackupResponse = components['schemas']['GetBackupResponse'];
-export type LeaseState = components['schemas']['LeaseState'];
-export type Verdict = components['schemas']['Verdict'];
-export type OutputSource = components['schemas']['OutputSource'];
-export type Reuse = components['schemas']['Reuse'];
-export type GetNextRemovalRequest = components['schemas']['GetNextRemovalRequest'];
-export type Removal = components['schemas']['Removal'];
-export type LeaseRequest = components['schemas']['LeaseRequest'];
-export type LeaseResponse = components['schemas']['LeaseResponse'];
-export type Stale = components['schemas']['Stale'];
-export type ResidentFunction = components['schemas']['ResidentFunction'];
-export type Fences = components['schemas']['Fences'];
-export type Hello = components['schemas']['Hello'];
-export type Label = components['schemas']['Label'];
-export type ResourceAmount = components['schemas']['ResourceAmount'];
-export type HeldLease = components['schemas']['HeldLease'];
-export type HelloResponse = components['schemas']['HelloResponse'];
-export type LeaseVerdict = components['schemas']['LeaseVerdict'];
-export type Heartbeat = components['schemas']['Heartbeat'];
-export type StartedTrials = components['schemas']['StartedTrials'];
-export type StartedTrial = components['schemas']['StartedTrial'];
-export type ReturnedLeases = components['schemas']['ReturnedLeases'];
-export type ReturnedLease = components['schemas']['ReturnedLease'];
-export type Outcomes = components['schemas']['Outcomes'];
-export type Outcome = components['schemas']['Outcome'];
-export type TrialOutput = components['schemas']['TrialOutput'];
-export type StartTrials = components['schemas']['StartTrials'];
-export type StartEntry = components['schemas']['StartEntry'];
-export type TaskDefinition = components['schemas']['TaskDefinition'];
-export type ScopeDefinition = components['schemas']['ScopeDefinition'];
-export type Scope = components['schemas']['Scope'];
-export type StartTrial = components['schemas']['StartTrial'];
-export type StoreLogsRequest = components['schemas']['StoreLogsRequest'];
-export type StoreLogsResponse = components['schemas']['StoreLogsResponse'];
-export type StoredSegment = components['schemas']['StoredSegment'];
-export type WorkerStatus = components['schemas']['WorkerStatus'];
-export type ListWorkersRequest = components['schemas']['ListWorkersRequest'];
-export type ListWorkersResponse = components['schemas']['ListWorkersResponse'];
-export type WorkerSummary = components['schemas']['WorkerSummary'];
-export type GetQueueRequest = components['schemas']['GetQueueRequest'];
-export type GetQueueResponse = components['schemas']['GetQueueResponse'];
-export type QueuedSteps = components['schemas']['QueuedSteps'];
-export type DrainWorkerRequest = components['schemas']['DrainWorkerRequest'];
-export type DrainWorkerResponse = components['schemas']['DrainWorkerResponse'];
-export type RemoveWorkerRequest = components['schemas']['RemoveWorkerRequest'];
-export type RemoveWorkerResponse = components['schemas']['RemoveWorkerResponse'];
-export type PutCacheEntriesRequest = components['schemas']['PutCacheEntriesRequest'];
-export type KeyedCacheEntry = components['schemas']['KeyedCacheEntry'];
-export type PutCacheEntriesResponse = components['schemas']['PutCacheEntriesResponse'];
+export type GetBlobsRequest = components['schemas']['GetBlobsRequest'];
 export type GetCacheEntryRequest = components['schemas']['GetCacheEntryRequest'];
 export type GetCacheEntryResponse = components['schemas']['GetCacheEntryResponse'];
 export type GetCacheSaltRequest = components['schemas']['GetCacheSaltRequest'];
 export type GetCacheSaltResponse = components['schemas']['GetCacheSaltResponse'];
-export type PutCheckpointRequest = components['schemas']['PutCheckpointRequest'];
-export type PutCheckpointResponse = components['schemas']['PutCheckpointResponse'];
+export type GetCallerRequest = components['schemas']['GetCallerRequest'];
+export type GetCallerResponse = components['schemas']['GetCallerResponse'];
 export type GetCheckpointRequest = components['schemas']['GetCheckpointRequest'];
 export type GetCheckpointResponse = components['schemas']['GetCheckpointResponse'];
-export type FindMissingBlobsRequest = components['schemas']['FindMissingBlobsRequest'];
-export type FindMissingBlobsResponse = components['schemas']['FindMissingBlobsResponse'];
-export type BlobChunk = components['schemas']['BlobChunk'];
-export type GetUploadOffsetRequest = components['schemas']['GetUploadOffsetRequest'];
-export type GetUploadOffsetResponse = components['schemas']['GetUploadOffsetResponse'];
-export type BlobPart = components['schemas']['BlobPart'];
-export type PutBlobsResponse = components['schemas']['PutBlobsResponse'];
-export type GetBlobsRequest = components['schemas']['GetBlobsRequest'];
+export type GetDiagramRequest = components['schemas']['GetDiagramRequest'];
+export type GetDiagramResponse = components['schemas']['GetDiagramResponse'];
+export type GetLineageRequest = components['schemas']['GetLineageRequest'];
+export type GetLineageResponse = components['schemas']['GetLineageResponse'];
+export type GetMetricsRequest = components['schemas']['GetMetricsRequest'];
+export type GetMetricsResponse = components['schemas']['GetMetricsResponse'];
+export type GetNextRemovalRequest = components['schemas']['GetNextRemovalRequest'];
+export type GetPipelineRequest = components['schemas']['GetPipelineRequest'];
+export type GetPipelineResponse = components['schemas']['GetPipelineResponse'];
+export type GetProgressRequest = components['schemas']['GetProgressRequest'];
+export type GetProgressResponse = components['schemas']['GetProgressResponse'];
+export type GetQueueRequest = components['schemas']['GetQueueRequest'];
+export type GetQueueResponse = components['schemas']['GetQueueResponse'];
+export type GetReproductionReportRequest = components['schemas']['GetReproductionReportRequest'];
+export type GetReproductionReportResponse = components['schemas']['GetReproductionReportResponse'];
+export type GetRunLogRequest = components['schemas']['GetRunLogRequest'];
+export type GetRunLogResponse = components['schemas']['GetRunLogResponse'];
+export type GetRunRequest = components['schemas']['GetRunRequest'];
+export type GetRunResponse = components['schemas']['GetRunResponse'];
+export type GetSessionRequest = components['schemas']['GetSessionRequest'];
+export type GetSessionResponse = components['schemas']['GetSessionResponse'];
+export type GetStatusRequest = components['schemas']['GetStatusRequest'];
+export type GetStatusResponse = components['schemas']['GetStatusResponse'];
+export type GetStepRequest = components['schemas']['GetStepRequest'];
+export type GetStepResponse = components['schemas']['GetStepResponse'];
 export type GetStoreRequest = components['schemas']['GetStoreRequest'];
 export type GetStoreResponse = components['schemas']['GetStoreResponse'];
-export type Role = components['schemas']['Role'];
-export type JoinRequest = components['schemas']['JoinRequest'];
-export type JoinResponse = components['schemas']['JoinResponse'];
-export type RenewCertificateRequest = components['schemas']['RenewCertificateRequest'];
-export type RenewCertificateResponse = components['schemas']['RenewCertificateResponse'];
-export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
-export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
-export type RemoveMemberRequest = components['schemas']['RemoveMemberRequest'];
-export type RemoveMemberResponse = components['schemas']['RemoveMemberResponse'];
-export type Pool = components['schemas']['Pool'];
-export type SetPoolRequest = components['schemas']['SetPoolRequest'];
-export type SetPoolResponse = components['schemas']['SetPoolResponse'];
-export type ListPoolsRequest = components['schemas']['ListPoolsRequest'];
-export type ListPoolsResponse = components['schemas']['ListPoolsResponse'];
-export type RemovePoolRequest = components['schemas']['RemovePoolRequest'];
-export type RemovePoolResponse = components['schemas']['RemovePoolResponse'];
+export type GetTimelineRequest = components['schemas']['GetTimelineRequest'];
+export type GetTimelineResponse = components['schemas']['GetTimelineResponse'];
+export type GetUploadOffsetRequest = components['schemas']['GetUploadOffsetRequest'];
+export type GetUploadOffsetResponse = components['schemas']['GetUploadOffsetResponse'];
 export type HandshakeRequest = components['schemas']['HandshakeRequest'];
 export type HandshakeResponse = components['schemas']['HandshakeResponse'];
-export type StateChecksum = components['schemas']['StateChecksum'];
+export type ImageDigests = components['schemas']['ImageDigests'];
+export type Item = components['schemas']['Item'];
+export type JoinRequest = components['schemas']['JoinRequest'];
+export type JoinResponse = components['schemas']['JoinResponse'];
+export type KeyedCacheEntry = components['schemas']['KeyedCacheEntry'];
+export type Label = components['schemas']['Label'];
+export type LineageItem = components['schemas']['LineageItem'];
+export type LineageItemKind = components['schemas']['LineageItemKind'];
+export type LineageStep = components['schemas']['LineageStep'];
+export type ListArtifactsRequest = components['schemas']['ListArtifactsRequest'];
+export type ListArtifactsResponse = components['schemas']['ListArtifactsResponse'];
+export type ListAttentionItemsRequest = components['schemas']['ListAttentionItemsRequest'];
+export type ListAttentionItemsResponse = components['schemas']['ListAttentionItemsResponse'];
+export type ListBackfillsRequest = components['schemas']['ListBackfillsRequest'];
+export type ListBackfillsResponse = components['schemas']['ListBackfillsResponse'];
+export type ListFailuresRequest = components['schemas']['ListFailuresRequest'];
+export type ListFailuresResponse = components['schemas']['ListFailuresResponse'];
+export type ListItemsRequest = components['schemas']['ListItemsRequest'];
+export type ListItemsResponse = components['schemas']['ListItemsResponse'];
+export type ListMembersRequest = components['schemas']['ListMembersRequest'];
+export type ListMembersResponse = components['schemas']['ListMembersResponse'];
+export type ListPipelineOverviewsRequest = components['schemas']['ListPipelineOverviewsRequest'];
+export type ListPipelineOverviewsResponse = components['schemas']['ListPipelineOverviewsResponse'];
+export type ListPipelinesRequest = components['schemas']['ListPipelinesRequest'];
+export type ListPipelinesResponse = components['schemas']['ListPipelinesResponse'];
+export type ListPoolsRequest = components['schemas']['ListPoolsRequest'];
+export type ListPoolsResponse = components['schemas']['ListPoolsResponse'];
+export type ListRunsRequest = components['schemas']['ListRunsRequest'];
+export type ListRunsResponse = components['schemas']['ListRunsResponse'];
+export type ListWorkersRequest = components['schemas']['ListWorkersRequest'];
+export type ListWorkersResponse = components['schemas']['ListWorkersResponse'];
+export type LogEnd = components['schemas']['LogEnd'];
+export type LogRange = components['schemas']['LogRange'];
+export type MarkSucceeded = components['schemas']['MarkSucceeded'];
+export type Metric = components['schemas']['Metric'];
+export type MetricPoint = components['schemas']['MetricPoint'];
+export type NamedValue = components['schemas']['NamedValue'];
+export type NodeCounts = components['schemas']['NodeCounts'];
+export type NodeRecord = components['schemas']['NodeRecord'];
+export type NodeStatus = components['schemas']['NodeStatus'];
+export type NotifierConfig = components['schemas']['NotifierConfig'];
+export type OutputKind = components['schemas']['OutputKind'];
+export type PackLocation = components['schemas']['PackLocation'];
+export type Parameter = components['schemas']['Parameter'];
+export type ParameterKind = components['schemas']['ParameterKind'];
+export type ParentRun = components['schemas']['ParentRun'];
+export type Partition = components['schemas']['Partition'];
+export type PartitionState = components['schemas']['PartitionState'];
+export type PartitionStatus = components['schemas']['PartitionStatus'];
+export type PausePipelineRequest = components['schemas']['PausePipelineRequest'];
+export type PausePipelineResponse = components['schemas']['PausePipelineResponse'];
+export type PauseRunRequest = components['schemas']['PauseRunRequest'];
+export type PauseRunResponse = components['schemas']['PauseRunResponse'];
 export type PeerAddress = components['schemas']['PeerAddress'];
-export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
-export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
-export type SendRaftMessagesRequest = components['schemas']['SendRaftMessagesRequest'];
-export type StreamHeader = components['schemas']['StreamHeader'];
-export type SendRaftMessagesResponse = components['schemas']['SendRaftMessagesResponse'];
-export type InstallSnapshotRequest = components['schemas']['InstallSnapshotRequest'];
-export type InstallSnapshotResponse = components['schemas']['InstallSnapshotResponse'];
+export type PipelineOverview = components['schemas']['PipelineOverview'];
+export type PipelineRun = components['schemas']['PipelineRun'];
+export type PipelineSummary = components['schemas']['PipelineSummary'];
+export type PipelineVersion = components['schemas']['PipelineVersion'];
+export type PlanRunRequest = components['schemas']['PlanRunRequest'];
+export type PlanRunResponse = components['schemas']['PlanRunResponse'];
+export type PlannedStep = components['schemas']['PlannedStep'];
+export type Pool = components['schemas']['Pool'];
+export type PrecedingSteps = components['schemas']['PrecedingSteps'];
+export type PutCacheEntriesRequest = components['schemas']['PutCacheEntriesRequest'];
+export type PutCacheEntriesResponse = components['schemas']['PutCacheEntriesResponse'];
+export type PutCheckpointRequest = components['schemas']['PutCheckpointRequest'];
+export type PutCheckpointResponse = components['schemas']['PutCheckpointResponse'];
+export type PythonPipeline = components['schemas']['PythonPipeline'];
+export type QueuedSteps = components['schemas']['QueuedSteps'];
+export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
+export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
+export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
+export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
+export type Relevance = components['schemas']['Relevance'];
+export type Removal = components['schemas']['Removal'];
+export type RemoveCoordinatorRequest = components['schemas']['RemoveCoordinatorRequest'];
+export type RemoveCoordinatorResponse = components['schemas']['RemoveCoordinatorResponse'];
+export type RemoveMemberRequest = components['schemas']['RemoveMemberRequest'];
+export type RemoveMemberResponse = components['schemas']['RemoveMemberResponse'];
+export type RemovePipelineRequest = components['schemas']['RemovePipelineRequest'];
+export type RemovePipelineResponse = components['schemas']['RemovePipelineResponse'];
+export type RemovePoolRequest = components['schemas']['RemovePoolRequest'];
+export type RemovePoolResponse = components['schemas']['RemovePoolResponse'];
+export type RemoveRunsRequest = components['schemas']['RemoveRunsRequest'];
+export type RemoveRunsResponse = components['schemas']['RemoveRunsResponse'];
+export type RemoveWorkerRequest = components['schemas']['RemoveWorkerRequest'];
+export type RemoveWorkerResponse = components['schemas']['RemoveWorkerResponse'];
+export type RenewCertificateRequest = components['schemas']['RenewCertificateRequest'];
+export type RenewCertificateResponse = components['schemas']['RenewCertificateResponse'];
+export type RepeatedFrames = components['schemas']['RepeatedFrames'];
+export type ReplacedSnapshot = components['schemas']['ReplacedSnapshot'];
+export type ReproduceRunRequest = components['schemas']['ReproduceRunRequest'];
+export type ReproduceRunResponse = components['schemas']['ReproduceRunResponse'];
+export type ReproducedOutput = components['schemas']['ReproducedOutput'];
+export type ReproducedOutputResult = components['schemas']['ReproducedOutputResult'];
+export type Reproduction = components['schemas']['Reproduction'];
+export type ReproductionCaveat = components['schemas']['ReproductionCaveat'];
+export type ReproductionVerdict = components['schemas']['ReproductionVerdict'];
+export type ResolveRunRequest = components['schemas']['ResolveRunRequest'];
+export type ResolveRunResponse = components['schemas']['ResolveRunResponse'];
+export type ResourceAmount = components['schemas']['ResourceAmount'];
+export type ResumeRunRequest = components['schemas']['ResumeRunRequest'];
+export type ResumeRunResponse = components['schemas']['ResumeRunResponse'];
+export type RetentionPolicy = components['schemas']['RetentionPolicy'];
+export type RetryRunRequest = components['schemas']['RetryRunRequest'];
+export type RetryRunResponse = components['schemas']['RetryRunResponse'];
+export type Role = components['schemas']['Role'];
+export type RollBackPipelineRequest = components['schemas']['RollBackPipelineRequest'];
+export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
+export type RunContext = components['schemas']['RunContext'];
+export type RunDeployment = components['schemas']['RunDeployment'];
+export type RunEnded = components['schemas']['RunEnded'];
+export type RunLogEntries = components['schemas']['RunLogEntries'];
+export type RunLogEntry = components['schemas']['RunLogEntry'];
+export type RunParameters = components['schemas']['RunParameters'];
+export type RunPlan = components['schemas']['RunPlan'];
+export type RunRecord = components['schemas']['RunRecord'];
+export type RunSource = components['schemas']['RunSource'];
+export type RunStarted = components['schemas']['RunStarted'];
+export type RunState = components['schemas']['RunState'];
+export type RunStatus = components['schemas']['RunStatus'];
+export type RunSummary = components['schemas']['RunSummary'];
+export type RunTransfer = components['schemas']['RunTransfer'];
+export type SecretsConfig = components['schemas']['SecretsConfig'];
+export type ServiceTarget = components['schemas']['ServiceTarget'];
+export type SetPoolRequest = components['schemas']['SetPoolRequest'];
+export type SetPoolResponse = components['schemas']['SetPoolResponse'];
+export type ShownArtifact = components['schemas']['ShownArtifact'];
+export type SourceFile = components['schemas']['SourceFile'];
+export type StartPipelineRequest = components['schemas']['StartPipelineRequest'];
+export type StartPipelineResponse = components['schemas']['StartPipelineResponse'];
+export type StateChecksum = components['schemas']['StateChecksum'];
+export type StepAction = components['schemas']['StepAction'];
+export type StepChange = components['schemas']['StepChange'];
+export type StepDifference = components['schemas']['StepDifference'];
+export type StepEnvironment = components['schemas']['StepEnvironment'];
+export type StepFailure = components['schemas']['StepFailure'];
+export type StepKind = components['schemas']['StepKind'];
+export type StepProgress = components['schemas']['StepProgress'];
+export type StepSetting = components['schemas']['StepSetting'];
+export type StoreConfig = components['schemas']['StoreConfig'];
+export type SubmitRunRequest = components['schemas']['SubmitRunRequest'];
+export type SubmitRunResponse = components['schemas']['SubmitRunResponse'];
+export type Submitter = components['schemas']['Submitter'];
+export type TimelineRow = components['schemas']['TimelineRow'];
+export type TrackerConfig = components['schemas']['TrackerConfig'];
+export type TransferLeadershipRequest = components['schemas']['TransferLeadershipRequest'];
+export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
+export type TransferredSteps = components['schemas']['TransferredSteps'];
+export type TriggerKind = components['schemas']['TriggerKind'];
+export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
+export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
+export type WatchRunRequest = components['schemas']['WatchRunRequest'];
+export type WatchRunResponse = components['schemas']['WatchRunResponse'];
+export type WorkerStatus = components['schemas']['WorkerStatus'];
+export type WorkerSummary = components['schemas']['WorkerSummary'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

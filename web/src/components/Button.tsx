@@ -17,6 +17,8 @@ interface Props {
   /** Shows a spinner, and ignores clicks. */
   busy?: boolean;
   pressed?: boolean;
+  /** Whether the content that the button shows and hides is visible. */
+  expanded?: boolean;
   onClick?: () => void;
   children?: ComponentChildren;
 }
@@ -48,6 +50,7 @@ export function Button(props: Props) {
       disabled={disabled}
       aria-busy={busy}
       aria-pressed={pressed}
+      aria-expanded={props.expanded}
       onClick={busy ? undefined : props.onClick}
       {...attributes}
     >

@@ -54,13 +54,18 @@ interface DialogProps {
 export function Dialog(props: DialogProps) {
   const { title, submitLabel, cancelLabel = "Cancel", danger, disabled, action, onClose } = props;
   const id = useId();
+  const form = useRef<HTMLFormElement>(null);
+  // The error is at the end of a form that may be long.
+  useLayoutEffect(() => {
+    if (action.error) form.current?.scrollIntoView({ block: "end" });
+  }, [action.error]);
   const submit = (event: Event) => {
     event.preventDefault();
     if (!action.isPending) props.onSubmit();
   };
   return (
     <Modal label={title} onClose={onClose}>
-      <form onSubmit={submit} aria-labelledby={id}>
+      <form ref={form} onSubmit={submit} aria-labelledby={id}>
         <div class={styles.header}>
           <h2 id={id}>{title}</h2>
           <Button variant="quiet" small icon={X} label="Close" onClick={onClose} />

@@ -26,6 +26,8 @@ const SEARCH_DELAY_MS = 200;
 
 interface SearchInputProps {
   label: string;
+  /** The label by default. */
+  placeholder?: string;
   value: string;
   /** Called once the user has stopped typing. */
   onChange: (value: string) => void;
@@ -33,7 +35,7 @@ interface SearchInputProps {
 }
 
 /** The `/` key focuses the first of these in a view. */
-export function SearchInput({ label, value, onChange, onKeyDown }: SearchInputProps) {
+export function SearchInput({ label, placeholder, value, onChange, onKeyDown }: SearchInputProps) {
   const [draft, setDraft] = useState<string>();
   const timer = useRef(0);
   useEffect(() => setDraft((current) => (current === value ? undefined : current)), [value]);
@@ -49,7 +51,7 @@ export function SearchInput({ label, value, onChange, onKeyDown }: SearchInputPr
       <input
         type="search"
         aria-label={label}
-        placeholder={label}
+        placeholder={placeholder ?? label}
         value={draft ?? value}
         onInput={(event) => edit(event.currentTarget.value)}
         onKeyDown={onKeyDown}

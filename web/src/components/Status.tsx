@@ -12,6 +12,7 @@ import {
   Hand,
   LoaderCircle,
   type LucideIcon,
+  Minus,
   Unplug,
   Zap,
 } from "lucide-preact";
@@ -23,7 +24,7 @@ import styles from "./Status.module.css";
 
 export const STATE_ICONS: Record<State, LucideIcon> = {
   waiting: CircleDashed,
-  missing: CircleDashed,
+  missing: Minus,
   queued: Clock,
   running: LoaderCircle,
   approval: Hand,

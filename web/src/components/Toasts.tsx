@@ -3,18 +3,20 @@
 import { CircleCheck, X } from "lucide-preact";
 import { useEffect, useState } from "preact/hooks";
 import { Button } from "./Button";
-import { ErrorNotice } from "./Feedback";
+import { ErrorNotice, Message, Notice } from "./Feedback";
 import styles from "./Toasts.module.css";
 
 const SUCCESS_MS = 4000;
 
-let show: (toast: string | Error) => void = () => {};
+type Toast = string | Error | { warnings: string[] };
 
-/** Shows a message for a few seconds, or an error until it is dismissed. */
-export const toast = (message: string | Error) => show(message);
+let show: (toast: Toast) => void = () => {};
+
+/** Shows a message for a few seconds, or an error or warnings until they are dismissed. */
+export const toast = (message: Toast) => show(message);
 
 export function Toasts() {
-  const [current, setCurrent] = useState<string | Error>();
+  const [current, setCurrent] = useState<Toast>();
   show = setCurrent;
   useEffect(() => {
     if (typeof current !== "string") return;
@@ -25,13 +27,7 @@ export function Toasts() {
     <div class={styles.toasts} aria-live="polite">
       {current && (
         <div class={styles.toast}>
-          {typeof current === "string" ? (
-            <p>
-              <CircleCheck aria-hidden /> {current}
-            </p>
-          ) : (
-            <ErrorNotice error={current} />
-          )}
+          <Content toast={current} />
           <Button
             variant="quiet"
             small
@@ -42,5 +38,21 @@ export function Toasts() {
         </div>
       )}
     </div>
+  );
+}
+
+function Content({ toast }: { toast: Toast }) {
+  if (toast instanceof Error) return <ErrorNotice error={toast} />;
+  if (typeof toast !== "string") {
+    return (
+      <Notice tone="warning">
+        <Message text={toast.warnings.join("\n")} />
+      </Notice>
+    );
+  }
+  return (
+    <p>
+      <CircleCheck aria-hidden /> {toast}
+    </p>
   );
 }

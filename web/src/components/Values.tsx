@@ -1,5 +1,44 @@
+import { useMemo, useState } from "preact/hooks";
+import { useExpandedJson } from "@/api/large-values";
 import type { NamedValue } from "@/api/schema";
-/** Owner: step. Parameters or outputs as Facts, without hidden ones; describes files and objects; expands large values. */
-export function Values(_props: { values?: NamedValue[] }) {
-  return null;
+import { plural } from "@/lib/format";
+import { describeFile, describeValue, visibleValues } from "@/lib/values";
+import { type Fact, Facts } from "./Page";
+import styles from "./Values.module.css";
+
+const FOLDED_CHARACTERS = 240;
+const FOLDED_LINES = 4;
+
+/** Parameters or outputs, without the hidden ones. */
+export function Values({ values }: { values?: NamedValue[] }) {
+  const facts = visibleValues(values).map((value): Fact => {
+    const { name = "", json = "null" } = value;
+    const file = describeFile(value);
+    return file ? [file.name, file.size] : [name, <Value key={name} json={json} />];
+  });
+  return facts.length > 0 ? <Facts facts={facts} code /> : <p class="muted small">None</p>;
+}
+
+/** One value, which is folded if it is long. */
+export function Value({ json }: { json: string }) {
+  const expanded = useExpandedJson(json);
+  const text = useMemo(() => describeValue(expanded), [expanded]);
+  const [isOpen, setOpen] = useState(false);
+  const start = text.slice(0, FOLDED_CHARACTERS).split("\n", FOLDED_LINES).join("\n");
+  const isLong = start.length < text.trimEnd().length;
+  return (
+    <>
+      <code class={styles.value}>{isLong && !isOpen ? `${start}…` : text}</code>
+      {isLong && (
+        <button
+          type="button"
+          class={styles.fold}
+          aria-expanded={isOpen}
+          onClick={() => setOpen(!isOpen)}
+        >
+          {isOpen ? "Show less" : `Show all ${plural(text.length, "character")}`}
+        </button>
+      )}
+    </>
+  );
 }

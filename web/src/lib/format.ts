@@ -95,6 +95,20 @@ export function formatJson(json: string): string {
   return value !== undefined && /[.e]/i.test(json) ? formatNumber(value) : json;
 }
 
+/** The label of a map's item. An object becomes `C=10, kernel=rbf`. */
+export function formatItemLabel(label: string): string {
+  if (!label.startsWith("{")) return label;
+  try {
+    const fields = Object.entries(JSON.parse(label)).map(
+      ([name, value]) => `${name}=${typeof value === "string" ? value : JSON.stringify(value)}`,
+    );
+    return fields.join(", ");
+  } catch {
+    // The server truncates long labels.
+    return label;
+  }
+}
+
 export const shortHash = (hash = "") => hash.slice(0, 8);
 
 export const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);

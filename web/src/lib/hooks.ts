@@ -43,7 +43,8 @@ export function useSize(ref: RefObject<HTMLElement | null>) {
     const element = ref.current;
     if (!element) return;
     const measure = () => setSize({ width: element.clientWidth, height: element.clientHeight });
-    const observer = new ResizeObserver(measure);
+    // Rendering may resize the element again, which is an error within the observer's callback.
+    const observer = new ResizeObserver(() => requestAnimationFrame(measure));
     observer.observe(element);
     measure();
     return () => observer.disconnect();

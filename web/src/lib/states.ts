@@ -9,6 +9,7 @@ import type {
   RunState,
   RunStatus,
   RunSummary,
+  TimelineRow,
 } from "@/api/schema";
 import { formatCount, parseTime } from "./format";
 
@@ -65,6 +66,23 @@ export const isInterrupted = (run: RunSummary) => run.state === "RUN_STATE_INTER
 
 /** Whether a process or a cluster is executing the run. */
 export const isLive = (run: RunSummary) => !hasEnded(run) && !isInterrupted(run);
+
+export type StepStatus = Pick<TimelineRow, "path" | "status" | "kind" | "cachedCount">;
+
+const TASK_KINDS = ["STEP_KIND_COMMAND", "STEP_KIND_PYTHON", "STEP_KIND_NOTEBOOK"];
+
+export function stepState({ status, kind, cachedCount }: StepStatus, run: RunSummary = {}): State {
+  const state = stateOf(status);
+  if (state === "running" && isInterrupted(run)) return "interrupted";
+  const isCached = state === "done" && cachedCount && kind && TASK_KINDS.includes(kind);
+  return isCached ? "cached" : state;
+}
+
+/** The time from a step's first start to its last end, in milliseconds. */
+export function stepDuration({ startTime, endTime }: TimelineRow): number | undefined {
+  const [start, end] = [parseTime(startTime), parseTime(endTime)];
+  return start === undefined || end === undefined ? undefined : end - start;
+}
 
 /** A retried run keeps the time of its first generation. */
 export const startedAt = (run: RunSummary) => run.firstSubmitTime ?? run.submitTime;

@@ -259,6 +259,7 @@ fn new_run(
         awaiting_approval: Default::default(),
         waits: Default::default(),
         approvals: Default::default(),
+        wait_ends: Default::default(),
         lists: Default::default(),
         decision_errors: Default::default(),
         finalizer_timers: Default::default(),

@@ -423,6 +423,11 @@ impl RunRow {
             }
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
+        let path: Arc<str> = self.graph.graph.path(block.section, no, &block.indices).into();
+        let wait_ended_at = match summary.end_reason {
+            EndReason::WaitEnded => self.wait_ends.get(&path).copied(),
+            _ => reused.and_then(|reused| reused.wait_ended_at),
+        };
         let mut own = Vec::new();
         if let NodeKind::Task(task) = section.kind(no) {
             let task = self.graph.graph.task(task);
@@ -438,10 +443,11 @@ impl RunRow {
         );
         block.input_tracker.mark_emitted(outputs.iter().map(|(name, rank, _)| (name, *rank)));
         NodeRecord {
-            path: self.graph.graph.path(block.section, no, &block.indices).into(),
+            path,
             status: summary.status,
             reason,
             approval,
+            wait_ended_at,
             attempts,
             end_index: summary.status.has_ended().then_some(LogIndex(summary.ended_at)),
             exported: outputs

@@ -232,7 +232,8 @@ impl RunTurn<'_> {
         status: NodeStatus,
         reason: impl Into<Arc<str>>,
     ) {
-        let path = self.run.path(row).into();
+        let path: Arc<str> = self.run.path(row).into();
+        self.run.wait_ends.insert(path.clone(), self.entry.wall);
         self.run.decision_errors.insert(path, reason.into());
         self.end_node(row, status, EndReason::WaitEnded, NONE);
     }

@@ -54,6 +54,8 @@ pub(crate) struct RunRow {
     pub awaiting_approval: BTreeSet<u32>,
     /// The decisions on approvals, by the path of their step.
     pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
+    /// When waits ended, by the path of their step.
+    pub wait_ends: BTreeMap<Arc<str>, WallTime>,
     /// The items that the leader has computed for maps, by the digest of their request.
     pub lists: BTreeMap<Digest, Value>,
     /// The waits that have started, and the tasks that are being polled.

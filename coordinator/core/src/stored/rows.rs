@@ -223,6 +223,7 @@ fields!(RunRow {
     awaiting_approval,
     waits,
     approvals,
+    wait_ends,
     lists,
     paused_by,
     memory_increases,

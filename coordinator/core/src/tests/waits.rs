@@ -84,7 +84,9 @@ fn a_duration_ends_on_time_and_holds_no_worker() {
     assert_eq!(harness.wait_reasons(run, Some("w")), [WaitReason::Waiting { description }]);
     advance(&mut harness, 1);
     assert_eq!(harness.running_paths(), ["a"]);
-    assert_eq!(&*record(&harness, run, "w").reason, "waited 1m");
+    let ended = record(&harness, run, "w");
+    assert_eq!(&*ended.reason, "waited 1m");
+    assert_eq!(ended.wait_ended_at.unwrap().rfc3339_seconds(), "2023-11-14T22:14:20Z");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::PoisonError;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_span_short;
+use dagmar_common::record::timeline::TimelineQuery;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_common::step_path::format_step_path;
@@ -93,10 +94,17 @@ impl<B: RunBackend> Overview<B> {
         match reasons.unwrap_or_default().iter().find(|reason| reason.awaiting_approval) {
             Some(reason) => AttentionItem {
                 step: format_step_path(&reason.path),
+                time: self.waiting_since(id, &reason.path).map(timestamp),
                 ..item(AttentionKind::Approval, run, question(reason))
             },
             None => item(AttentionKind::Approval, run, run.reason.clone()),
         }
+    }
+
+    fn waiting_since(&self, run: &RunId, step: &str) -> Option<WallTime> {
+        let query = TimelineQuery { path: step.to_owned(), limit: 1, ..Default::default() };
+        let timeline = self.backend.with_run(run, |access| access.timeline(run, &query)).ok()?;
+        timeline.rows.first()?.ready_at
     }
 
     /// The runs that have passed their deadline, the latest deadline first.

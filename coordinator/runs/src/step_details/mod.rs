@@ -10,6 +10,7 @@ use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph::{Function, Graph, NodeKind, StepKind, Task, TaskCommand};
 use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::display::shorten;
 use dagmar_common::record::error_line::error_line;
 use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
 use dagmar_common::record::{
@@ -151,7 +152,7 @@ fn unreached_row(
 
 fn record_of(row: TimelineRow) -> NodeRecord {
     let TimelineRow { path, status, reason, attempts, outputs, frame_count, .. } = row;
-    let (end_index, exported, approval) = Default::default();
+    let (end_index, exported, approval, wait_ended_at) = Default::default();
     NodeRecord {
         path,
         status,
@@ -162,14 +163,8 @@ fn record_of(row: TimelineRow) -> NodeRecord {
         exported,
         frame_count,
         approval,
+        wait_ended_at,
     }
-}
-
-fn shorten(mut text: String, chars_max: usize) -> String {
-    if let Some((end, _)) = text.char_indices().nth(chars_max) {
-        text.replace_range(end.., "…");
-    }
-    text
 }
 
 struct TaskStep<'a> {

@@ -55,6 +55,7 @@ fn node(reason: ExitReason) -> NodeRecord {
         exported: vec!["y".into()],
         frame_count: 0,
         approval: None,
+        wait_ended_at: None,
     }
 }
 

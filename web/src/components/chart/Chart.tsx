@@ -10,12 +10,17 @@ import type { ChartProps, Series } from "./types";
 
 const HEIGHT = 200;
 const COLOUR_COUNT = 8;
+const DASH = [8, 6];
 const MAX_POINTS_WITH_MARKERS = 40;
 const INTEGER_STEPS = Array.from({ length: 13 }, (_, power) =>
   [1, 2, 5].map((digit) => digit * 10 ** power),
 ).flat();
 
 const seriesColour = (index: number) => `var(--series-${(index % COLOUR_COUNT) + 1})`;
+
+/** By default, lines that repeat a colour are dashed. */
+const isDashed = (series: Series[], index: number) =>
+  series[index]?.dashed ?? index >= COLOUR_COUNT;
 
 /** A canvas cannot use CSS variables. */
 function resolveColour(element: HTMLElement, colour: string): string {
@@ -81,7 +86,8 @@ export function Chart(props: ChartProps) {
         ...Array.from({ length: series.length }, (_, index): uPlot.Series => {
           const stroke = colour(seriesColour(index));
           const show = ({ data }: uPlot) => data[0].length <= MAX_POINTS_WITH_MARKERS;
-          return { stroke, width: 2, points: { show, size: 5, fill: stroke } };
+          const dash = isDashed(series, index) ? DASH : undefined;
+          return { stroke, dash, width: 2, points: { show, size: 5, fill: stroke } };
         }),
       ],
       hooks: { setCursor: [({ cursor }) => setHovered(cursor.idx ?? null)] },
@@ -122,7 +128,10 @@ export function Chart(props: ChartProps) {
         <ul class={styles.legend}>
           {series.map(({ label }, index) => (
             <li key={label}>
-              <i style={{ background: seriesColour(index) }} />
+              <i
+                style={{ background: seriesColour(index) }}
+                data-dashed={isDashed(series, index)}
+              />
               <span class="truncate muted">{label}</span>
               <span class={styles.value}>{valueText(index)}</span>
             </li>

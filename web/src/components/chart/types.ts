@@ -2,6 +2,7 @@ export interface Series {
   label: string;
   /** Sorted by x. A null value is a gap. */
   points: [x: number, y: number | null][];
+  dashed?: boolean;
 }
 
 export interface ChartProps {

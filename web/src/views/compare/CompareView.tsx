@@ -1,4 +1,4 @@
-/** Owner: compare. */
-export function CompareView(_props: { leftId: string; rightId?: string }) {
-  return null;
-}
+import { lazy } from "@/components/lazy";
+
+/** Compares the run `rightId` with the baseline `leftId`, or offers runs to compare `leftId` with. */
+export const CompareView = lazy(async () => (await import("./Compare")).Compare);

@@ -1,4 +1,4 @@
-/** Owner: compare. Query parameters: run, path, direction (forward; backward by default). */
-export function LineageView(_props: { sha256: string }) {
-  return null;
-}
+import { lazy } from "@/components/lazy";
+
+/** Query parameters: `run`, `path`, and `direction`, which is backward unless it is `forward`. */
+export const LineageView = lazy(async () => (await import("./Lineage")).Lineage);

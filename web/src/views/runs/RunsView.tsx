@@ -1,4 +1,10 @@
-/** Owner: home. */
-export function RunsView(_props: object) {
-  return null;
+import { Page } from "@/components/Page";
+import { RunList } from "./RunList";
+
+export function RunsView() {
+  return (
+    <Page title="Runs">
+      <RunList />
+    </Page>
+  );
 }

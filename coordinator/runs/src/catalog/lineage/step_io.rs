@@ -14,8 +14,7 @@ use dagmar_common::graph::{Graph, ItemSource, is_inside};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::record::artifacts::artifacts_in;
-use dagmar_common::record::compare::describe_value;
-use dagmar_common::record::display::format_count;
+use dagmar_common::record::display::{describe_references, format_count, shorten};
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
@@ -215,8 +214,8 @@ pub(super) fn item(kind: Kind, name: String, value: String) -> v1::LineageItem {
 }
 
 pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::LineageItem {
-    let text = value.map(describe_value).unwrap_or_default();
-    item(kind, name.to_owned(), text.chars().take(VALUE_CHARS_MAX).collect())
+    let text = value.map(|it| describe_references(it).raw_json().to_owned()).unwrap_or_default();
+    item(kind, name.to_owned(), shorten(text, VALUE_CHARS_MAX))
 }
 
 /// The returned values and the metrics of a step.
@@ -408,6 +407,9 @@ impl<'a> Reader<'a> {
             data.extend(self.shared_inputs(blob)?.iter().cloned().map(Data::traced));
         }
         self.charge(data.len());
+        // A resident process and its step can both have read a file.
+        let mut seen = HashSet::new();
+        data.retain(|it| seen.insert((it.kind, it.layer.path.clone(), it.hash())));
         let (mut items, mut packages, mut system_files) = (Vec::new(), BTreeSet::new(), 0);
         for data in data {
             let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);

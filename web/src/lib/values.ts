@@ -1,0 +1,64 @@
+// Parameters and outputs as text for people.
+
+import type { NamedValue } from "@/api/schema";
+import { formatSize, plural } from "./format";
+
+/** A reference to a value that is stored as a blob, with its hash and its size. */
+export const LARGE_VALUE = /\{"dagmar_value": "([0-9a-f]{64})", "bytes": (\d+)\}/g;
+
+const isFile = ({ kind }: NamedValue) => kind === "OUTPUT_KIND_FILE";
+const isParameter = ({ kind = "OUTPUT_KIND_PARAMETER" }: NamedValue) =>
+  kind === "OUTPUT_KIND_PARAMETER";
+
+/**
+ * Leaves out the outputs that only annotate the run log, the values that a pipeline keeps for
+ * itself, and the metrics that a function has also returned as parameters.
+ */
+export function visibleValues(values: NamedValue[] = []): NamedValue[] {
+  const parameters = new Set(values.filter(isParameter).map(({ name }) => name));
+  const isOnlyMetric = ({ kind, name }: NamedValue) =>
+    kind === "OUTPUT_KIND_METRIC" && !parameters.has(name);
+  const isHidden = ({ name = "" }: NamedValue) => name.startsWith("_");
+  return values.filter(
+    (value) => isFile(value) || ((isParameter(value) || isOnlyMetric(value)) && !isHidden(value)),
+  );
+}
+
+/** The name, the hash and the size of an output that is a file or a directory; undefined for any other. */
+export function describeFile(value: NamedValue) {
+  if (!isFile(value)) return undefined;
+  const { name = "", json = "" } = value;
+  const words = json.slice(1, -1).split(" ");
+  const [path = "", treeKey] = name.split("//");
+  if (!treeKey) return { path, name, sha256: words[0], size: formatSize(Number(words[1])) };
+  const size = `${plural(Number(words[2]), "file")}, ${formatSize(Number(words[3]))}`;
+  return { path, name: `${path || "."}/`, sha256: words[1], size };
+}
+
+/** Replaces a pickle with its closest JSON, and a reference with a description. */
+function describeReference(_key: string, value: unknown): unknown {
+  if (typeof value !== "object" || value === null) return value;
+  if ("dagmar_object" in value) return value.dagmar_object;
+  const { dagmar_value, dagmar_data, name, type, files, size, bytes }: Record<string, unknown> = {
+    ...value,
+  };
+  if (dagmar_value && typeof bytes === "number") return `large value (${formatSize(bytes)})`;
+  if (!dagmar_data || typeof size !== "number") return value;
+  if (typeof files === "number") return `${name}/ (${plural(files, "file")}, ${formatSize(size)})`;
+  return `${name ?? type} (${formatSize(size)})`;
+}
+
+/** JSON with descriptions in place of files and objects. A string loses its quotes. */
+export function describeValue(json = "null"): string {
+  // Parsing would round large integers, and turn 1.0 into 1.
+  const needsParsing = json.startsWith('"') || json.includes('{"dagmar_');
+  if (!needsParsing || json === '""') return json;
+  try {
+    const value: unknown = JSON.parse(json, describeReference);
+    if (typeof value === "string") return value;
+    return JSON.stringify(value, null, 1).replace(/,\n */g, ", ").replace(/\n */g, "");
+  } catch {
+    // The server truncates some values.
+    return json;
+  }
+}

@@ -1,0 +1,4 @@
+import { parseDocument } from "./document";
+import { serve } from "./worker";
+
+serve(parseDocument);

@@ -1,0 +1,4 @@
+import { readParquet } from "./parquet";
+import { serve } from "./worker";
+
+serve(readParquet);

@@ -1,0 +1,174 @@
+import {
+  CircleCheck,
+  CircleHelp,
+  CirclePause,
+  CircleX,
+  Cpu,
+  TriangleAlert,
+  Unplug,
+} from "lucide-preact";
+import { useAction } from "@/api/actions";
+import { type Loadable, useCan } from "@/api/queries";
+import type { ListWorkersResponse, WorkerSummary } from "@/api/schema";
+import { Button } from "@/components/Button";
+import { EmptyState, Loaded, Message } from "@/components/Feedback";
+import { Card } from "@/components/Page";
+import { Tag } from "@/components/Status";
+import { Table } from "@/components/Table";
+import { toast } from "@/components/Toasts";
+import { classes } from "@/lib/classes";
+import { capitalize, formatDuration, formatRelative, parseDuration, plural } from "@/lib/format";
+import styles from "./Cluster.module.css";
+import { Meter } from "./Meter";
+import { formatLabel, usageOf } from "./resources";
+
+const HEALTH = {
+  WORKER_STATUS_UNSPECIFIED: { label: "unknown", tone: "neutral", icon: CircleHelp },
+  WORKER_STATUS_READY: { label: "healthy", tone: "success", icon: CircleCheck },
+  WORKER_STATUS_DISCONNECTED: { label: "disconnected", tone: "warning", icon: Unplug },
+  WORKER_STATUS_LOST: { label: "lost", tone: "danger", icon: CircleX },
+  WORKER_STATUS_UNHEALTHY: { label: "unhealthy", tone: "danger", icon: TriangleAlert },
+} as const;
+
+export function Workers({ query }: { query: Loadable<ListWorkersResponse> }) {
+  return (
+    <Card title="Workers" flush>
+      <Loaded query={query}>
+        {({ workers }) =>
+          workers ? (
+            <WorkerTable workers={workers} />
+          ) : (
+            <EmptyState icon={Cpu} title="No workers have joined">
+              To add one, run <code>dagmar worker --join ADDRESS</code>.
+            </EmptyState>
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
+
+function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
+  const hasLabels = workers.some(({ labels }) => labels);
+  const canDrain = useCan("WorkerAdminService/DrainWorker");
+  return (
+    <Table label="Workers" stacked>
+      <thead>
+        <tr>
+          <th scope="col">Worker</th>
+          <th scope="col">Health</th>
+          <th scope="col">Running</th>
+          <th scope="col">Reserved</th>
+          {hasLabels && <th scope="col">Labels</th>}
+          <th scope="col">Version</th>
+          <th scope="col">Last contact</th>
+          {canDrain && (
+            <th scope="col">
+              <span class="visually-hidden">Actions</span>
+            </th>
+          )}
+        </tr>
+      </thead>
+      <tbody>
+        {workers.map((worker) => (
+          <tr key={worker.workerId} class={styles.worker}>
+            <th scope="row">
+              <div class="name truncate">{worker.name}</div>
+            </th>
+            <td>
+              <Health worker={worker} />
+            </td>
+            <td class={classes(!worker.leaseCount && "muted wide-only")}>
+              {worker.leaseCount ? plural(worker.leaseCount, "step") : "idle"}
+            </td>
+            <td class={styles.resources}>
+              <div class={styles.meters}>
+                {usageOf(worker).map((usage) => (
+                  <Meter key={usage.name} usage={usage} />
+                ))}
+              </div>
+            </td>
+            {hasLabels && (
+              <td>
+                {worker.labels && (
+                  <div class="row">
+                    {worker.labels.map((label) => (
+                      <Tag key={label.key}>{formatLabel(label)}</Tag>
+                    ))}
+                  </div>
+                )}
+              </td>
+            )}
+            <td class="muted wide-only">{worker.binaryVersion}</td>
+            <td class="muted wide-only">
+              {formatRelative(0, parseDuration(worker.timeSinceContact) ?? 0)}
+            </td>
+            {canDrain && (
+              <td class={styles.action} data-numeric>
+                <DrainButton worker={worker} />
+              </td>
+            )}
+          </tr>
+        ))}
+      </tbody>
+    </Table>
+  );
+}
+
+function Health({ worker }: { worker: WorkerSummary }) {
+  const { label, tone, icon } = HEALTH[worker.status ?? "WORKER_STATUS_UNSPECIFIED"];
+  const detail = explainHealth(worker);
+  return (
+    <>
+      <Tag tone={tone} icon={icon}>
+        {label}
+      </Tag>{" "}
+      {worker.draining && (
+        <Tag tone="warning" icon={CirclePause} title="It gets no new steps">
+          {worker.leaseCount ? "draining" : "drained"}
+        </Tag>
+      )}
+      {detail && (
+        <p class={styles.detail}>
+          <Message text={detail} />
+        </p>
+      )}
+    </>
+  );
+}
+
+function explainHealth(worker: WorkerSummary): string | undefined {
+  const [silence = 0, lostAfter = 0, lifetime] = [
+    worker.timeSinceContact,
+    worker.lostAfter,
+    worker.remainingLifetime,
+  ].map(parseDuration);
+  if (worker.unhealthyReason) return capitalize(worker.unhealthyReason);
+  if (worker.status === "WORKER_STATUS_LOST") return "Its steps were reassigned";
+  if (worker.status === "WORKER_STATUS_DISCONNECTED")
+    return `Counts as lost in ${formatDuration(lostAfter - silence)}`;
+  return lifetime === undefined ? undefined : `Its job ends in ${formatDuration(lifetime)}`;
+}
+
+function DrainButton({ worker: { workerId, name, draining } }: { worker: WorkerSummary }) {
+  const drain = useAction("WorkerAdminService/DrainWorker", {
+    onSuccess: (_, { undrain }) =>
+      toast(
+        undrain
+          ? `${name} accepts steps again`
+          : `${name} finishes its steps, and gets no new ones`,
+      ),
+    onError: toast,
+  });
+  const verb = draining ? "Undrain" : "Drain";
+  return (
+    <Button
+      small
+      label={`${verb} ${name}`}
+      busy={drain.isPending}
+      onClick={() => drain.run({ workerId, undrain: draining })}
+    >
+      {verb}
+    </Button>
+  );
+}

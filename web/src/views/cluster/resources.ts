@@ -1,0 +1,86 @@
+// What workers have and steps need, in words.
+
+import type { Label, QueuedSteps, WorkerSummary } from "@/api/schema";
+import { formatCount, formatSize, plural } from "@/lib/format";
+
+export interface Usage {
+  name: string;
+  used: number;
+  total: number;
+}
+
+const CPUS = "cpus";
+const NAMES = new Map([
+  [CPUS, "CPU"],
+  ["memory", "Memory"],
+  ["gpus", "GPU"],
+]);
+
+export const resourceLabel = (name: string) => NAMES.get(name) ?? name;
+
+export const sum = <T>(items: T[], amountOf: (item: T) => number | undefined) =>
+  items.reduce((total, item) => total + (amountOf(item) ?? 0), 0);
+
+export const cpuUsage = (workers: WorkerSummary[]): Usage => ({
+  name: CPUS,
+  used: sum(workers, (worker) => worker.cpuMillisUsed) / 1000,
+  total: sum(workers, (worker) => worker.cpuMillis) / 1000,
+});
+
+export function usageOf(worker: WorkerSummary): Usage[] {
+  const others = (worker.resources ?? []).map(({ name = "", amount = 0 }) => ({
+    name,
+    used: worker.resourcesUsed?.find((it) => it.name === name)?.amount ?? 0,
+    total: amount,
+  }));
+  // What every worker has comes first, so that it lines up in a table.
+  others.sort((a, b) => Number(b.name === "memory") - Number(a.name === "memory"));
+  return [cpuUsage([worker]), ...others];
+}
+
+/** `1.5 of 4`, or `2.0 of 16.0 GiB`. */
+export function formatUsage({ name, used, total }: Usage): string {
+  if (name !== "memory") return `${formatCount(used)} of ${formatCount(total)}`;
+  const [, unit] = formatSize(total).split(" ");
+  return `${used ? formatSize(used).replace(` ${unit}`, "") : 0} of ${formatSize(total)}`;
+}
+
+/** Workers announce their secrets as labels. */
+export function formatLabel({ key = "", value = "" }: Label): string {
+  const [, secret] = /^secret(?:-file)?\/(.*)/.exec(key) ?? [];
+  return secret ? `secret ${secret}` : `${key}=${value}`;
+}
+
+/** What each step of a group needs, such as `2 CPUs` and `zone=a`. */
+export function listNeeds({ cpuMillis = 0, resources = [], labels = [] }: QueuedSteps): string[] {
+  const amounts = resources.map(({ name, amount = 0 }) => {
+    if (name === "memory") return `${formatSize(amount)} of memory`;
+    return name === "gpus" ? plural(amount, "GPU") : `${formatCount(amount)} ${name}`;
+  });
+  return [plural(cpuMillis / 1000, "CPU"), ...amounts, ...labels.map(formatLabel)];
+}
+
+const OBSTACLES = [
+  ["busyWorkerCount", "busy"],
+  ["undersizedWorkerCount", "too small"],
+  ["unlabeledWorkerCount", "missing a label"],
+  ["drainingWorkerCount", "draining"],
+  ["disconnectedWorkerCount", "disconnected"],
+  ["unhealthyWorkerCount", "unhealthy"],
+] as const;
+
+/** `2 workers are busy, 1 worker is too small`. */
+export function describeWait(group: QueuedSteps): string {
+  const reasons = OBSTACLES.flatMap(([field, obstacle]) => {
+    const count = group[field];
+    return count ? `${plural(count, "worker is", "workers are")} ${obstacle}` : [];
+  });
+  return reasons.join(", ") || "There are no workers";
+}
+
+/** Whether the steps need a kind of worker that the cluster does not have. */
+export const needsOtherWorker = (group: QueuedSteps) =>
+  !group.busyWorkerCount &&
+  !group.drainingWorkerCount &&
+  !group.disconnectedWorkerCount &&
+  !group.unhealthyWorkerCount;

@@ -1,0 +1,105 @@
+import { Ban, GitCompareArrows, Pause, Play } from "lucide-preact";
+import { useState } from "preact/hooks";
+import { useAction } from "@/api/actions";
+import { newRequestId } from "@/api/client";
+import { useLiveRun } from "@/api/live-run";
+import { useCan, useSession } from "@/api/queries";
+import { Button } from "@/components/Button";
+import { Dialog } from "@/components/Dialog";
+import { Field } from "@/components/Form";
+import { toast } from "@/components/Toasts";
+import { urls } from "@/lib/router";
+import { hasEnded, isInterrupted } from "@/lib/states";
+import { RetryButton } from "./RetryButton";
+
+export function RunActions() {
+  const { runId, summary } = useLiveRun();
+  const canCompare = useCan("RunService/DiffRuns");
+  return (
+    <>
+      {canCompare && (
+        <Button icon={GitCompareArrows} href={urls.compare(runId)}>
+          Compare
+        </Button>
+      )}
+      {hasEnded(summary) ? (
+        <RetryButton />
+      ) : (
+        <>
+          <PauseButton />
+          <CancelButton />
+        </>
+      )}
+    </>
+  );
+}
+
+/** One button pauses and resumes, so that it keeps the focus. */
+function PauseButton() {
+  const { runId, summary } = useLiveRun();
+  const user = useSession().data?.name;
+  const pause = useAction("RunService/PauseRun", { onError: toast });
+  const resume = useAction("RunService/ResumeRun", { onError: toast });
+  const isStopped = summary.state === "RUN_STATE_PAUSED" || isInterrupted(summary);
+  const { isAllowed, isPending } = isStopped ? resume : pause;
+  if (!isAllowed) return null;
+  const toggle = () => {
+    const request = { requestId: newRequestId(), runId };
+    if (isStopped) resume.run(request);
+    else pause.run({ ...request, user });
+  };
+  return (
+    <Button
+      variant={isStopped ? "primary" : "default"}
+      icon={isStopped ? Play : Pause}
+      busy={isPending}
+      onClick={toggle}
+    >
+      {isStopped ? "Resume" : "Pause"}
+    </Button>
+  );
+}
+
+function CancelButton() {
+  const [isOpen, setOpen] = useState(false);
+  if (!useCan("RunService/CancelRun")) return null;
+  return (
+    <>
+      <Button variant="danger" icon={Ban} onClick={() => setOpen(true)}>
+        Cancel
+      </Button>
+      {isOpen && <CancelDialog onClose={() => setOpen(false)} />}
+    </>
+  );
+}
+
+function CancelDialog({ onClose }: { onClose: () => void }) {
+  const { runId } = useLiveRun();
+  const user = useSession().data?.name;
+  const [comment, setComment] = useState("");
+  const cancel = useAction("RunService/CancelRun", { onSuccess: onClose });
+  const who = user ? `cancelled by ${user}` : "cancelled from the web UI";
+  const reason = comment.trim() ? `${who}: ${comment.trim()}` : who;
+  return (
+    <Dialog
+      title={`Cancel ${runId}?`}
+      submitLabel="Cancel run"
+      cancelLabel="Keep the run"
+      danger
+      action={cancel}
+      onSubmit={() => cancel.run({ requestId: newRequestId(), runId, reason })}
+      onClose={onClose}
+    >
+      <p>Running steps are stopped. Finished steps keep their results for a retry.</p>
+      <Field label="Reason" hint="Optional. It is recorded with the run.">
+        {(attributes) => (
+          <input
+            {...attributes}
+            value={comment}
+            onInput={(event) => setComment(event.currentTarget.value)}
+          />
+        )}
+      </Field>
+    </Dialog>
+  );
+}

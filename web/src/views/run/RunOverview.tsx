@@ -1,0 +1,32 @@
+import { Loaded, Notice } from "@/components/Feedback";
+import { listTopLevelMaps } from "./diagram";
+import { Items } from "./Items";
+import { RunGraph } from "./RunGraph";
+import { Timeline } from "./Timeline";
+import { useDiagram } from "./use-diagram";
+
+const MAX_MAPS = 3;
+
+export function RunOverview() {
+  return (
+    <Loaded query={useDiagram()}>
+      {(diagram) =>
+        diagram ? (
+          <>
+            <RunGraph diagram={diagram} />
+            {listTopLevelMaps(diagram.nodes ?? [])
+              .slice(0, MAX_MAPS)
+              .map(({ id = "" }) => (
+                <Items key={id} path={id} />
+              ))}
+          </>
+        ) : (
+          <>
+            <Notice>This run has too many steps for a graph.</Notice>
+            <Timeline path="" />
+          </>
+        )
+      }
+    </Loaded>
+  );
+}

@@ -1,0 +1,83 @@
+// How a step came by its result, one line each.
+
+import { type LucideIcon, UserCheck, UserX, Workflow, Zap, ZapOff } from "lucide-preact";
+import type { ComponentChildren } from "preact";
+import type { ApprovalDecision, CacheLookup } from "@/api/schema";
+import { Message } from "@/components/Feedback";
+import { Time } from "@/components/Time";
+import { urls, withQuery } from "@/lib/router";
+import type { Tone } from "@/lib/states";
+import styles from "./Step.module.css";
+import { type Step, successMarkOf } from "./step";
+
+const MAX_REASONS = 3;
+
+export function Remarks({ step }: { step: Step }) {
+  const { approval, cache, childRunId } = step;
+  const mark = successMarkOf(step);
+  return (
+    <>
+      {approval && <Decision {...approval} />}
+      {mark && (
+        <Remark icon={UserCheck} tone="warning">
+          <strong>Marked as succeeded by {mark.by}</strong>: {mark.reason}
+        </Remark>
+      )}
+      {childRunId && (
+        <Remark icon={Workflow} tone="accent">
+          This step has started the run <a href={urls.run(childRunId)}>{childRunId}</a>.
+        </Remark>
+      )}
+      {cache && (cache.isHit ? <CacheHit {...cache} /> : <CacheMiss {...cache} />)}
+    </>
+  );
+}
+
+interface RemarkProps {
+  icon: LucideIcon;
+  tone: Tone;
+  children: ComponentChildren;
+}
+
+const Remark = ({ icon: Icon, tone, children }: RemarkProps) => (
+  <p class={styles.remark} data-tone={tone}>
+    <Icon aria-hidden />
+    <span>{children}</span>
+  </p>
+);
+
+const Decision = ({ approved, user, comment, decideTime }: ApprovalDecision) => (
+  <Remark icon={approved ? UserCheck : UserX} tone={approved ? "success" : "danger"}>
+    <strong>
+      {approved ? "Approved" : "Rejected"} by {user}
+    </strong>
+    , <Time time={decideTime} />
+    {comment && (
+      <>
+        : <q>{comment}</q>
+      </>
+    )}
+  </Remark>
+);
+
+const CacheHit = ({ runId, step }: CacheLookup) => (
+  <Remark icon={Zap} tone="cached">
+    <strong>Cache hit</strong>: the step did not run. Its log and its outputs are from{" "}
+    <a href={urls.step(runId, step)}>
+      {step} in {runId}
+    </a>
+    .
+  </Remark>
+);
+
+const CacheMiss = ({ reasons = [] }: CacheLookup) => (
+  <Remark icon={ZapOff} tone="neutral">
+    <strong>Cache miss</strong>
+    {reasons.length > 0 && <Message text={`: ${reasons.slice(0, MAX_REASONS).join("; ")}`} />}
+    {reasons.length > MAX_REASONS && (
+      <>
+        ; <a href={withQuery({ tab: "details" })}>{reasons.length - MAX_REASONS} more</a>
+      </>
+    )}
+  </Remark>
+);

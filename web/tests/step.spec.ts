@@ -1,0 +1,137 @@
+import { execFileSync } from "node:child_process";
+import type { Page } from "@playwright/test";
+import { expect, expectAccessible, test } from "./support/fixtures";
+
+const openTab = (page: Page, name: string) =>
+  page.getByRole("navigation", { name: "Parts of the step" }).getByRole("link", { name }).click();
+
+const card = (page: Page, name: string) => page.getByRole("region", { name, exact: true });
+
+test("a failed step opens on its log, and shows what it ran", async ({ page, project }) => {
+  project.write("job.py", 'def check(rows):\n    raise ValueError(f"only {rows} rows")\n');
+  project.write(
+    "pipeline.yaml",
+    `
+steps:
+  extract:
+    command: |
+      echo rows=3 | tee raw.csv >> $DAGMAR_OUTPUT
+      echo text=$(printf x%.0s $(seq 20000)) >> $DAGMAR_OUTPUT
+    catalog: {put: [raw.csv]}
+  check:
+    description: Count the rows.
+    needs: [extract]
+    command_type: python
+    command: job.check
+    timeout: 5m
+    catalog: {get: [raw.csv]}
+`,
+  );
+  const git = (...args: string[]) =>
+    execFileSync("git", args, { cwd: project.directory, encoding: "utf8" }).trim();
+  git("init", "--quiet");
+  git("remote", "add", "origin", "git@github.com:acme/etl.git");
+  git("add", ".");
+  git("-c", "user.name=ann", "-c", "user.email=ann@example.com", "commit", "-m", "Start");
+  const commit = git("rev-parse", "HEAD");
+  await project.exec("run", "--run-id", "one");
+  await page.goto((await project.ui()).url("/run/one/check"));
+
+  await expect(page.getByText("ValueError: only 3 rows").last()).toBeInViewport();
+  await expect(page.getByText("Count the rows.")).toBeVisible();
+  await expect(page.getByRole("link", { name: commit.slice(0, 8) })).toHaveAttribute(
+    "href",
+    `https://github.com/acme/etl/commit/${commit}`,
+  );
+
+  await openTab(page, "Details");
+  await expect(card(page, "Command")).toContainText(/job\.check.*timeout5m/);
+  await expect(card(page, "Environment")).toContainText(/Python3\.\d+/);
+  await expectAccessible(page);
+
+  await openTab(page, "Code");
+  await expect(card(page, "job.py").getByText("def", { exact: true })).toBeVisible();
+  await expectAccessible(page);
+
+  await openTab(page, "Inputs and outputs");
+  await expect(card(page, "Inputs")).toContainText("raw.csv");
+  await expect(card(page, "Inputs")).toContainText("not traced");
+  await expectAccessible(page);
+
+  await page.getByRole("link", { name: "Previous step" }).click();
+  await card(page, "Outputs").getByRole("button", { name: "Show all 20,000 characters" }).click();
+  await expect(card(page, "Outputs")).toContainText("x".repeat(20_000));
+});
+
+test("a cache miss has a reason, and a hit has an origin", async ({ page, project }) => {
+  project.write("pipeline.yaml", "steps: {count: {command: wc -l data.txt, cache: true}}");
+  project.write("data.txt", "a\n");
+  await project.dagmar("run", "--run-id", "one");
+  project.write("data.txt", "a\nb\n");
+  await project.dagmar("run", "--run-id", "two");
+  await project.dagmar("run", "--run-id", "three");
+  await page.goto((await project.ui()).url("/run/three/count"));
+
+  await expect(page.getByRole("status", { name: "State of the step" })).toHaveText("cached");
+  await page.getByRole("link", { name: "count in two" }).click();
+  await expect(page.getByText(/Cache miss: .*data\.txt/)).toBeVisible();
+});
+
+test("each attempt has its own log", async ({ page, project }) => {
+  project.write(
+    "pipeline.yaml",
+    `
+steps:
+  flaky:
+    retry: {max_attempts: 2, backoff: 10ms}
+    command: |
+      test -e tried || { touch tried; echo "no luck"; exit 7; }
+      echo "better now"
+  after: {needs: [flaky], command: echo the end}
+`,
+  );
+  await project.dagmar("run", "--run-id", "one");
+  await page.goto((await project.ui()).url("/run/one/flaky"));
+
+  await expect(page.getByText("better now")).toBeVisible();
+  await expect(page.getByText("no luck")).toBeHidden();
+  await page.getByRole("link", { name: "Attempt 1" }).click();
+  await page.reload();
+  await expect(page.getByText("no luck")).toBeVisible();
+  await expect(page.getByText("exit 7")).toBeVisible();
+
+  await page.getByRole("button", { name: "2 steps" }).click();
+  await expectAccessible(page);
+  await page.keyboard.press("Tab");
+  await page.keyboard.press("Enter");
+  await expect(page.getByRole("heading", { name: "after" })).toBeVisible();
+});
+
+test("the curve of a metric grows while its step runs", async ({ page, project }) => {
+  project.write(
+    "pipeline.yaml",
+    `
+steps:
+  train:
+    command: |
+      printf 'loss=0.9 step=1\\nloss=0.7 step=2\\nsplit=test\\n' >> $DAGMAR_METRICS
+      until [ -e next ]; do sleep 0.05; done
+      printf 'loss=NaN step=3\\nloss=0.25 step=4\\n' >> $DAGMAR_METRICS
+      until [ -e end ]; do sleep 0.05; done
+`,
+  );
+  await project.dagmar("run", "--run-id", "one", "--detach");
+  await page.goto((await project.ui()).url("/run/one/train?tab=metrics"));
+
+  await expect(page.getByRole("img", { name: "loss by step" })).toBeVisible();
+  await expect(card(page, "loss")).toContainText("0.7");
+  await expect(page.getByRole("definition")).toHaveText("test");
+  project.write("next");
+  await expect(card(page, "loss")).toContainText("0.25");
+  await expectAccessible(page);
+
+  const state = page.getByRole("status", { name: "State of the step" });
+  await expect(state).toHaveText("running");
+  project.write("end");
+  await expect(state).toHaveText("done");
+});
