@@ -28,5 +28,6 @@ export default defineConfig({
     { name: "unit", testDir: "src", testMatch: "*.test.ts" },
     { name: "browser", testDir: "tests", testMatch: "*.spec.ts" },
     { name: "bench", testDir: "tests", testMatch: "*.bench.ts", timeout: 900_000 },
+    { name: "screenshots", testDir: "scripts", testMatch: "screenshots.ts" },
   ],
 });

@@ -2,7 +2,7 @@ import { fileURLToPath } from "node:url";
 import { defineConfig } from "vite";
 
 /** The server that answers API calls during development: `dagmar ui` or a coordinator. */
-const backend = `http://${process.env.DAGMAR_ADDR?.split(",")[0] ?? "127.0.0.1:7700"}`;
+const backend = `http://${process.env.DAGMAR_ADDR?.split(",")[0] ?? "127.0.0.1:7420"}`;
 
 export default defineConfig({
   // Relative URLs also work behind a proxy that adds a path prefix.

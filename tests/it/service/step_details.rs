@@ -32,7 +32,7 @@ steps:
     catalog: {get: [rows.csv]}
   broken:
     needs: [fit]
-    command: 'cat unread.txt db.ini .env key.txt >/dev/null || true; echo no such table; exit 3'
+    command: 'cat unread.txt db.ini .env key.txt >/dev/null 2>&1 || true; echo no such table; exit 3'
     timeout: 1m
 "#;
     on_each_backend(pipeline, |target| {

@@ -1357,6 +1357,11 @@ export interface components {
             frameCount?: number;
             /** @description The decision that ended an approval step. */
             approval?: components["schemas"]["ApprovalDecision"];
+            /**
+             * Format: date-time
+             * @description When a wait, a child run or an unanswered approval ended.
+             */
+            waitEndTime?: string;
         };
         /**
          * @description Status of a node or a frame.

@@ -1,11 +1,13 @@
 import { X } from "lucide-preact";
 import { useState } from "preact/hooks";
 import type { RunSummary } from "@/api/schema";
+import { Facts } from "@/components/Page";
+import { StatusIcon } from "@/components/Status";
+import { Tooltip } from "@/components/Tooltip";
 import { classes } from "@/lib/classes";
 import { urls } from "@/lib/router";
 import { hasEnded, STATES, stateOf } from "@/lib/states";
 import styles from "./ResultStrip.module.css";
-import { RunTooltip } from "./RunTooltip";
 import { type Bar, describeRun, SLOT_COUNT, toBars } from "./strip";
 
 interface Target {
@@ -22,7 +24,6 @@ export function ResultStrip({ pipeline, runs }: { pipeline: string; runs: RunSum
   const hideTooltip = () => setTarget(undefined);
 
   const onKeyDown = (event: KeyboardEvent & { currentTarget: HTMLElement }) => {
-    if (event.key === "Escape") hideTooltip();
     if (event.altKey || event.metaKey) return;
     const links = [...event.currentTarget.querySelectorAll("a")];
     const index = links.findIndex((link) => link.matches(":focus"));
@@ -65,7 +66,15 @@ export function ResultStrip({ pipeline, runs }: { pipeline: string; runs: RunSum
           </a>
         ))}
       </div>
-      {described && <RunTooltip run={described} anchor={target.anchor} />}
+      {described && (
+        <Tooltip anchor={{ element: target.anchor }} onDismiss={hideTooltip}>
+          <strong class="row">
+            <StatusIcon state={stateOf(described.state)} />
+            {described.runId}
+          </strong>
+          <Facts facts={describeRun(described)} />
+        </Tooltip>
+      )}
     </>
   );
 }

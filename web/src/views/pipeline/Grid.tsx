@@ -3,6 +3,7 @@ import { useLayoutEffect, useRef } from "preact/hooks";
 import { ErrorNotice } from "@/components/Feedback";
 import { STATE_ICONS } from "@/components/Status";
 import { TableFooter } from "@/components/Table";
+import { Tooltips } from "@/components/Tooltip";
 import { classes } from "@/lib/classes";
 import { formatDuration } from "@/lib/format";
 import { useSize } from "@/lib/hooks";
@@ -11,9 +12,8 @@ import { type Column, dateAxis, hasToleratedFailures, stepNames } from "./column
 import styles from "./Grid.module.css";
 import { RunBar, StepCell } from "./GridCells";
 import { useTimelinesOfRuns } from "./queries";
-import { Tooltips } from "./Tooltips";
-import { useGridNavigation } from "./useGridNavigation";
-import type { Selection } from "./useSelection";
+import { useGridNavigation } from "./use-grid-navigation";
+import type { Selection } from "./use-selection";
 
 const [DATE_ROW, RUN_ROW, FIRST_STEP_ROW] = [0, 1, 2];
 /** Fewer columns than this are not stretched across the card. */

@@ -1,13 +1,13 @@
 import { TriangleAlert } from "lucide-preact";
 import type { RunSummary, TimelineRow } from "@/api/schema";
 import { STATE_ICONS } from "@/components/Status";
+import { tooltip } from "@/components/Tooltip";
 import { capitalize, formatDuration, plural } from "@/lib/format";
 import { urls } from "@/lib/router";
 import { formatCounts, formatTrigger, STATES, stepDuration, stepState } from "@/lib/states";
 import { type Column, hasToleratedFailures } from "./columns";
 import styles from "./Grid.module.css";
-import { tooltip } from "./Tooltips";
-import type { CellAttributes } from "./useGridNavigation";
+import type { CellAttributes } from "./use-grid-navigation";
 
 const join = (...parts: (string | false | undefined)[]) => parts.filter(Boolean).join(" · ");
 

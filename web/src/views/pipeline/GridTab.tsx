@@ -18,7 +18,7 @@ import { NoRuns } from "./NoRuns";
 import { Paging, usePagedRuns } from "./Paging";
 import { useDeployment } from "./queries";
 import { describeRange, type Range } from "./ranges";
-import { type Selection, useSelection } from "./useSelection";
+import { type Selection, useSelection } from "./use-selection";
 
 const COLUMN_KINDS = [
   ["partitions", "Partitions"],

@@ -1,8 +1,8 @@
-import { useLayoutEffect, useRef } from "preact/hooks";
 import type { TimelineRow } from "@/api/schema";
 import { Message } from "@/components/Feedback";
 import { type Fact, Facts } from "@/components/Page";
 import { StatusBadge } from "@/components/Status";
+import { type Anchor, Tooltip } from "@/components/Tooltip";
 import {
   capitalize,
   formatClock,
@@ -11,17 +11,9 @@ import {
   formatItemLabel,
 } from "@/lib/format";
 import { formatCounts, formatExit, STATES, type State } from "@/lib/states";
-import styles from "./Timeline.module.css";
 import { type Bar, barsOf, type Period, workOf } from "./timeline-bars";
 
 const MAX_ATTEMPTS = 5;
-const MARGIN = 8;
-
-/** The element to appear below, and the horizontal position in the window. */
-export interface Anchor {
-  element: Element;
-  x: number;
-}
 
 interface Props {
   id: string;
@@ -33,17 +25,6 @@ interface Props {
 }
 
 export function TimelineTooltip({ id, row, state, period, anchor, onDismiss }: Props) {
-  const ref = useRef<HTMLDivElement>(null);
-  useLayoutEffect(() => {
-    const place = () => ref.current && placeAt(ref.current, anchor);
-    const dismiss = ({ key }: KeyboardEvent) => key === "Escape" && onDismiss();
-    const controller = new AbortController();
-    addEventListener("scroll", place, { signal: controller.signal });
-    addEventListener("keydown", dismiss, { signal: controller.signal });
-    place();
-    return () => controller.abort();
-  }, [anchor, onDismiss]);
-
   const waits = barsOf(row, state, period).filter((bar) => !bar.state);
   const waited = waits.reduce((sum, { start, end }) => sum + end - start, 0);
   const work = workOf(row, state, period.now).slice(-MAX_ATTEMPTS);
@@ -57,7 +38,7 @@ export function TimelineTooltip({ id, row, state, period, anchor, onDismiss }: P
     }),
   ];
   return (
-    <div ref={ref} id={id} role="tooltip" class={styles.tooltip}>
+    <Tooltip id={id} anchor={anchor} onDismiss={onDismiss}>
       <div class="row">
         <strong>{row.path}</strong>
         <StatusBadge state={state} />
@@ -68,7 +49,7 @@ export function TimelineTooltip({ id, row, state, period, anchor, onDismiss }: P
         </p>
       )}
       <Facts facts={facts} />
-    </div>
+    </Tooltip>
   );
 }
 
@@ -81,13 +62,4 @@ function describe({ start, end, state, attempt, isOngoing }: Bar, { since }: Per
   if (!attempt || !state) return text;
   const outcome = formatExit(attempt) || STATES[state].label;
   return [text, attempt.worker && `on ${attempt.worker}`, outcome].filter(Boolean).join(" · ");
-}
-
-function placeAt(tooltip: HTMLElement, { element, x }: Anchor) {
-  const { top, bottom } = element.getBoundingClientRect();
-  const { offsetWidth: width, offsetHeight: height } = tooltip;
-  const { clientWidth, clientHeight } = document.documentElement;
-  const left = Math.max(MARGIN, Math.min(x - width / 2, clientWidth - width - MARGIN));
-  tooltip.style.left = `${left}px`;
-  tooltip.style.top = `${bottom + height + MARGIN > clientHeight ? top - height : bottom}px`;
 }
