@@ -342,6 +342,14 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     })
 }
 
+impl OpenBundle {
+    /// Adds the artifacts and the code, which [`open`] skips because few commands read them.
+    pub(crate) fn unpack_blobs(&self) -> Result<(), Error> {
+        let staging = files::private_temp_dir()?;
+        unpack(Path::new(&self.file), staging.path(), Some(self.backend.catalog()?))
+    }
+}
+
 pub(crate) fn read_only(file: &str) -> Error {
     let file = shell_quote(file);
     Error::new(Code::Usage, format!("the runs in {file} are read-only"))

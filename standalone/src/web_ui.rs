@@ -89,6 +89,7 @@ impl UiBackend for StandaloneBackend {
 
 impl UiBackend for OpenBundle {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
+        self.unpack_blobs()?;
         let overview = OverviewGrpc::server(self.backend.clone(), None);
         let routes = run_routes(self.service.clone()).add_service(overview);
         Ok(add_blobs(routes, &self.backend.project.catalog(), runtime)?.into_axum_router())

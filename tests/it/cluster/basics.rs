@@ -162,7 +162,7 @@ fn a_call_without_the_token_is_refused() {
 
 #[test]
 fn dev_cluster_processes_can_be_killed_and_restarted() {
-    let project = TestProject::with(TWO_STEPS);
+    let project = TestProject::with("steps: {a: {type: stub}}");
     let dev = |arguments: &[&str]| {
         let output = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
         assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
