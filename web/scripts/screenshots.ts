@@ -6,6 +6,7 @@ import { expect, type Page, test } from "@playwright/test";
 import { Server } from "../tests/support/project";
 
 const ASSETS = join(import.meta.dirname, "../../docs/assets");
+const SETTLE_MS = 3000;
 
 function demoServer(): Server {
   const { DAGMAR_ADDR: addresses, DAGMAR_TOKEN_FILE: tokenFile } = process.env;
@@ -28,7 +29,11 @@ const SHOTS: Record<string, Shot> = {
   failure: {
     route: "/",
     height: 500,
-    act: (page) => page.getByRole("link", { name: /failed at check/ }).click(),
+    act: (page) =>
+      page
+        .getByRole("link", { name: /^Inspect/ })
+        .first()
+        .click(),
   },
   approval: { route: "/run/release-2", height: 800 },
   compare: { route: "/compare/release-1/release-2", height: 860, colorScheme: "dark" },
@@ -40,7 +45,8 @@ for (const [name, { route, height, colorScheme, act }] of Object.entries(SHOTS))
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.goto(demoServer().url(route));
     await act?.(page);
-    await page.waitForLoadState("networkidle");
+    // The network is never idle while a run is watched.
+    await page.waitForTimeout(SETTLE_MS);
     await expect(page.getByRole("status", { name: "Loading" })).toHaveCount(0);
     await page.screenshot({ path: join(ASSETS, `web-ui-${name}.png`) });
   });
