@@ -22,6 +22,7 @@ steps:
     needs: [day_ended]
     command_type: python
     command: steps.extract
+    returns: [{name: orders, kind: metric}]
     retry: {max_attempts: 4, backoff: 30s}
     timeout: 10m
     catalog: {put: [out/orders.csv]}

@@ -31,12 +31,14 @@ def sql(name: str) -> str:
     return Path("sql", f"{name}.sql").read_text()
 
 
-def extract(day: date) -> None:
+def extract(day: date) -> int:
+    orders = list(fetch_orders(day))
     OUT.mkdir(exist_ok=True)
     with (OUT / "orders.csv").open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(Order._fields)
-        writer.writerows(fetch_orders(day))
+        writer.writerows(orders)
+    return len(orders)
 
 
 def load(warehouse: Path, day: date) -> None:

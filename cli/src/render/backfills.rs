@@ -5,7 +5,7 @@ use dagmar_proto::v1::{self, BackfillFilter};
 use serde_json::{Value as Json, json};
 
 use super::Screen;
-use super::pipelines::{enum_word, time_json};
+use super::fields::{enum_word, time_json};
 use super::table::{Cell, Table};
 use super::text::escaped;
 

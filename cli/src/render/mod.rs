@@ -11,6 +11,7 @@ pub mod error;
 pub mod events;
 pub mod failed_items;
 pub mod failure_report;
+mod fields;
 pub mod html_report;
 pub mod lineage;
 pub mod live_writer;

@@ -2,12 +2,12 @@
 
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::display::{describe_references, format_span_short};
-use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_proto::convert::{span, wall_time};
 use dagmar_proto::v1::{self, PartitionState};
 use serde_json::{Value as Json, json};
 
+use super::fields::{enum_word, time_json};
 use super::schedules::due_time;
 use super::screen::mark_of_run;
 use super::table::{Cell, Table};
@@ -216,15 +216,6 @@ fn run_cell(run: &v1::PipelineRun) -> Cell {
         v1::RunStatus::Cancelled => RunStatus::Cancelled,
         _ => RunStatus::Running,
     }))
-}
-
-/// `queued` for `PARTITION_STATE_QUEUED`.
-pub(super) fn enum_word(name: &str) -> String {
-    name.rsplit('_').next().unwrap_or_default().to_lowercase()
-}
-
-pub(super) fn time_json(time: Option<WallTime>) -> Json {
-    time.map(WallTime::rfc3339).into()
 }
 
 fn optional(text: &str) -> Option<&str> {

@@ -2,7 +2,7 @@
 
 import type { LineageItem, LineageStep } from "@/api/schema";
 import { groupBy } from "@/lib/group-by";
-import { nodeIdOf } from "@/views/run/diagram";
+import { nodeIdOf } from "@/lib/paths";
 
 /** Beyond this, the layout is slow and the result unreadable. */
 const MAX_STEP_NODES = 40;

@@ -4,7 +4,7 @@ import type { AttemptMetrics, Metric } from "@/api/schema";
 import type { Series } from "@/components/chart/types";
 import { formatJson, parseMetric } from "@/lib/format";
 import { groupBy } from "@/lib/group-by";
-import { nodeIdOf } from "@/views/run/diagram";
+import { nodeIdOf } from "@/lib/paths";
 
 export const MAX_LINES = 12;
 export const MAX_CHARTS = 24;

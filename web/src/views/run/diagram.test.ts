@@ -1,5 +1,6 @@
 import { expect, test } from "@playwright/test";
-import { curveOf, findStart, listTopLevelMaps, nodeIdOf } from "./diagram";
+import { nodeIdOf } from "@/lib/paths";
+import { curveOf, findStart, listTopLevelMaps } from "./diagram";
 
 test("an edge is a curve that ends at the base of its arrowhead", () => {
   expect(curveOf({ points: [0, 50, 46, 10] })).toMatchObject({

@@ -11,9 +11,6 @@ export const boundsOf = ({ x = 0, y = 0, width = 0, height = 0 }: DiagramNode): 
   height,
 });
 
-/** The id of the node that stands for a step: `each[*].fit` for `each[3].fit`. */
-export const nodeIdOf = (path: string) => path.replace(/\[\d+\]/g, "[*]");
-
 export const hasInstances = ({ id = "" }: DiagramNode) => id.includes("[*]");
 
 /** The node to show first if the graph does not fit: a failed, running or waiting step. */
