@@ -8,8 +8,7 @@ use crate::context::RunContext;
 use crate::graph::Partitioning;
 use crate::ids::RunId;
 use crate::partition::{Calendar, PartitionNo};
-use crate::record::error_line::error_line;
-use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
+use crate::record::{AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
 
 /// How many failed steps an alert lists.
@@ -125,7 +124,7 @@ impl StepFailures {
 
 fn error_of(step: &NodeRecord) -> String {
     let attempt = step.attempts.last();
-    match (attempt.map_or("", |attempt| error_line(&attempt.last_lines)), attempt) {
+    match (attempt.map_or("", AttemptRecord::error_line), attempt) {
         ("", Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
         ("", _) => truncated(&step.reason),
         (line, _) => truncated(line),

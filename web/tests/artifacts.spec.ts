@@ -167,6 +167,66 @@ test("scripts in HTML and SVG cannot leave their sandbox", async ({ page, contex
   expect(requests.filter((url) => url.includes(server.token))).toEqual([]);
 });
 
+test("scripts start only in a file that the user chose", async ({ page, project }) => {
+  const script = '<script>document.getElementById("state").textContent = "ran"</script>';
+  project.write("out/a.html", `<p id="state">idle</p>${script}`);
+  project.write("out/b.md", "![Plot](../plot.svg)");
+  project.write("out/c.html", "<p>No scripts</p>");
+  project.write(
+    "plot.svg",
+    `<svg xmlns="http://www.w3.org/2000/svg"><text id="state" y="20">idle</text>${script}</svg>`,
+  );
+  project.write(
+    "pipeline.yaml",
+    `steps:
+  report: {command: echo, catalog: {put: [out]}}
+  plot: {command: echo, catalog: {put: [plot.svg]}}
+  review: {type: approval, needs: [report, plot], show: [out/a.html, out/c.html]}
+`,
+  );
+  await project.dagmar("run", "--run-id", "one", "--detach");
+  const server = await project.ui();
+  const frame = page.locator("iframe").first();
+  const runScripts = page.getByRole("button", { name: "Run scripts" });
+  const expectScripts = async (state: "idle" | "ran") => {
+    await expect(frame.contentFrame().locator("#state")).toHaveText(state);
+    await expect(frame).toHaveAttribute("sandbox", state === "ran" ? "allow-scripts" : "");
+  };
+
+  await page.goto(server.url("/run/one"));
+  await expectScripts("idle");
+  await expect(page.getByRole("figure", { name: "a.html" })).toContainText("Scripts are off");
+  await expect(page.getByRole("figure", { name: "c.html" })).toContainText("Sandboxed");
+  await expectAccessible(page);
+  await runScripts.click();
+  await expectScripts("ran");
+  await expect(runScripts).toHaveCount(0);
+
+  await page.goto(server.url("/run/one/report?tab=artifacts"));
+  await expect(tree(page).getByRole("link", { name: "a.html" })).toHaveAttribute("aria-current");
+  await expectScripts("idle");
+  await open(page, "a.html");
+  await expectScripts("ran");
+  await open(page, "b.md");
+  await expectScripts("idle");
+
+  await project.dagmar("approve", "one/review");
+  await project.dagmar("wait", "one");
+});
+
+test("a document that cannot be rendered is shown as text", async ({ page, project }) => {
+  await store(project, {
+    "cells.ipynb": '{"cells":[null,{"cell_type":"code","source":{"a":1}}]}',
+    "cut.ipynb": '{"cells":[{"cell_type":',
+    "quotes.md": `${">".repeat(20_000)} deep`,
+  });
+  await page.goto((await project.ui()).url("/run/one?tab=artifacts"));
+  await expect(await open(page, "quotes.md")).toContainText(/cannot be rendered.*>>> deep/s);
+  await expect(await open(page, "cells.ipynb")).toContainText(/cannot be rendered.*cell_type/s);
+  await expect(await open(page, "cut.ipynb")).toContainText(/cannot be rendered.*cell_type/s);
+  await expectAccessible(page);
+});
+
 test("hostile documents, names and tables are inert and bounded", async ({ page, project }) => {
   project.write("pipeline.yaml");
   const server = await project.ui();
@@ -210,7 +270,7 @@ test("hostile documents, names and tables are inert and bounded", async ({ page,
   await expect(await open(page, "broken.parquet")).toContainText("not a Parquet file");
   await expect(await open(page, "broken.png")).toContainText("The image is damaged");
   await expect(await open(page, "deep.json")).toContainText("Only the start");
-  await expect(await open(page, "nested.md")).toContainText(/Only the start|cannot be previewed/);
+  await expect(await open(page, "nested.md")).toContainText(/Only the start|cannot be rendered/);
   await expect(await open(page, "wide.csv")).toContainText("first 100 columns");
   expect(await page.evaluate("window.attacked")).toBeUndefined();
   const isLeak = (url: string) => !url.startsWith(server.origin) || url.includes(server.token);
@@ -237,7 +297,7 @@ test("an approver sees the evidence beside the buttons", async ({ page, project 
   await page.goto(server.url("/run/one"));
   const review = page.getByRole("region", { name: "review needs approval" });
   await expect(review).toContainText("Ship it?");
-  await expect(review).toContainText("out/absent.csv");
+  await expect(review).toContainText("names out/absent.csv, but no earlier step stored");
   await expect(review.getByRole("img")).toHaveJSProperty("naturalWidth", 1);
 
   // The run is reloaded all the time, but the frame is not.

@@ -37,6 +37,7 @@ steps:
   const errorLine = failure.getByText("ValueError: <b>57</b> is odd");
   await expect(errorLine).toBeInViewport({ ratio: 1 });
   await expect(failure).toContainText("exit 3");
+  await expect(page.getByRole("img", { name: "59 done, 1 failed, 1 skipped" })).toBeVisible();
   await expect(node(page, "failed work")).toContainText("59/60");
   await expectAccessible(page);
   await page.setViewportSize({ width: 375, height: 740 });
@@ -59,6 +60,32 @@ steps:
     "green",
   );
   await expectAccessible(page);
+});
+
+test("failures name their cause: a child's error line, or a time limit", async ({
+  page,
+  project,
+}) => {
+  project.write("child.yaml", "name: child\nsteps: {load: {command: 'echo no such table; false'}}");
+  project.write(
+    "pipeline.yaml",
+    `
+steps:
+  start: {type: run, pipeline: child}
+  slow: {when: always(), needs: [start], command: 'echo begun; sleep 60', timeout: 1s}
+  optional: {needs: [], command: 'echo harmless; false', on_failure: fallback}
+  fallback: {type: stub}
+`,
+  );
+  const [server] = await project.cluster();
+  await project.dagmar("deploy", "child.yaml");
+  expect((await project.exec("run", "--run-id", "one")).code).toBe(1);
+  await page.goto(server.url("/run/one"));
+  const rows = page.getByRole("region", { name: "start failed" }).getByRole("listitem");
+  await expect(rows).toHaveText([/load.*no such table/, /slow.*time limit/, /optional.*handled/]);
+  await expectAccessible(page);
+  await rows.first().getByRole("link").click();
+  await expect(page.getByRole("log")).toContainText("no such table");
 });
 
 test("an operator steers a live run, which a viewer can only watch", async ({ page, project }) => {

@@ -7,7 +7,6 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::display::exit_reason;
-use dagmar_common::record::error_line::error_line;
 use dagmar_common::record::timeline::TimeRange;
 use dagmar_common::record::{
     FrameCounts, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
@@ -225,6 +224,9 @@ pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
 fn failure(node: &NodeRecord) -> Option<String> {
     let last = node.attempts.last().filter(|_| node.status == NodeStatus::Failed)?;
     let reason = last.reason.map(exit_reason).unwrap_or_default();
-    let line = error_line(&last.last_lines);
-    Some(format!("{}: {reason}: {line}", format_step_path(&node.path)))
+    let path = format_step_path(&node.path);
+    Some(match last.error_line() {
+        "" => format!("{path}: {reason}"),
+        line => format!("{path}: {reason}: {line}"),
+    })
 }

@@ -1,6 +1,5 @@
 //! Formatting of statuses, causes, times and sizes, for run logs and for display.
 
-use super::error_line::error_line;
 use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunState, RunStatus};
 use crate::artifact::Artifact;
@@ -155,7 +154,7 @@ pub fn failure_reason(node: &NodeRecord) -> String {
 
 /// The error line of a failed step, or else how it has failed.
 pub fn failure_summary(node: &NodeRecord) -> String {
-    match node.attempts.last().map_or("", |last| error_line(&last.last_lines)) {
+    match node.attempts.last().map_or("", AttemptRecord::error_line) {
         "" => failure_reason(node),
         line => line.to_owned(),
     }

@@ -1,15 +1,32 @@
 //! The line of a failed attempt's output that best describes its error.
 
+use super::AttemptRecord;
+use crate::lease::ExitReason;
+
 /// The start of a frame in a Python traceback.
 const PYTHON_FRAME: &str = "  File \"";
-/// Dagmar's other messages at the end of a failed attempt say why it failed.
+/// Dagmar's messages at the end of a failed attempt say why it failed, except for warnings.
+const OWN_MESSAGE: &str = "dagmar: ";
 const WARNING: &str = "dagmar: warning:";
+const SIGKILL: u8 = 9;
 
-/// Returns the exception of the last Python traceback, or else the last line that is neither empty
-/// nor a warning of Dagmar.
-///
-/// `apply` puts this line into alerts, so a change of the rules needs a new rule level.
-pub fn error_line(last_lines: &str) -> &str {
+impl AttemptRecord {
+    /// The line of `last_lines` that best describes the error; empty if none does.
+    ///
+    /// `apply` puts this line into alerts, so a change of the rules needs a new rule level.
+    pub fn error_line(&self) -> &str {
+        let was_killed = matches!(
+            self.reason,
+            Some(ExitReason::TimeLimit | ExitReason::OutOfMemory | ExitReason::Signal(SIGKILL))
+        );
+        error_line(&self.last_lines, was_killed)
+    }
+}
+
+/// Prefers the exception of the last Python traceback, then a final message of Dagmar, then the last
+/// line that is labelled as an error, and then the last line. A process that was killed had no
+/// chance to say why, so its ordinary output does not count.
+fn error_line(last_lines: &str, was_killed: bool) -> &str {
     let lines =
         || last_lines.lines().filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING));
     // The rest of a long message, hints and buffered standard output can follow an exception.
@@ -21,7 +38,23 @@ pub fn error_line(last_lines: &str) -> &str {
             (exception, is_in_traceback) = (Some(line), false);
         }
     }
-    exception.or_else(|| lines().next_back()).unwrap_or_default().trim()
+    let last = lines().next_back();
+    let reported = || lines().rfind(|line| has_error_label(line)).or(last).filter(|_| !was_killed);
+    let own_message = last.filter(|line| line.starts_with(OWN_MESSAGE));
+    exception.or(own_message).or_else(reported).unwrap_or_default().trim()
+}
+
+/// Whether a line has a log level such as `ERROR`, or a label such as `fatal:` or `TypeError:`.
+fn has_error_label(line: &str) -> bool {
+    line.split_whitespace().any(|word| {
+        let name = word.trim_matches(['[', ']', ':']);
+        let is_label = || {
+            matches!(name, "error" | "fatal" | "panic")
+                || name.ends_with("Error")
+                || name.ends_with("Exception")
+        };
+        matches!(name, "ERROR" | "FATAL" | "CRITICAL") || (word.ends_with(':') && is_label())
+    })
 }
 
 /// Whether a line is the name of a class, with or without a message.
@@ -33,7 +66,29 @@ fn is_exception(line: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    fn error_line(last_lines: &str) -> &str {
+        super::error_line(last_lines, false)
+    }
+
+    #[test]
+    fn a_labelled_line_is_preferred_to_what_follows_it() {
+        for (error, rest) in [
+            ("psql:load.sql:3: ERROR:  no such table", "LINE 1: FROM orders\n     ^"),
+            ("12:00:01 [ERROR] upload failed", "closing the connection"),
+            ("java.io.IOException: disk full", "\tat Main.main(Main.java:4)"),
+            ("TypeError: x is not a function", "    at main.js:1\n\nNode.js v20"),
+            ("fatal: not a git repository", "cleaned up without an error"),
+        ] {
+            assert_eq!(error_line(&format!("ERROR: retrying\n{error}\n{rest}")), error);
+        }
+        assert_eq!(error_line("ERROR: retrying\ndagmar: no output"), "dagmar: no output");
+    }
+
+    #[test]
+    fn the_output_of_a_killed_process_is_not_its_error() {
+        assert_eq!(super::error_line("ERROR: retrying\nepoch 3", true), "");
+        assert_eq!(super::error_line("epoch 3\ndagmar: too slow", true), "dagmar: too slow");
+    }
 
     #[test]
     fn the_default_is_the_last_line_with_text() {

@@ -6,7 +6,7 @@ pub mod artifacts;
 pub mod child_run;
 pub mod compare;
 pub mod display;
-pub mod error_line;
+mod error_line;
 pub mod eta;
 pub mod failures;
 #[cfg(test)]

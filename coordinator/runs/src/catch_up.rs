@@ -4,7 +4,6 @@ use dagmar_api::RunLogEntries;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::ids::LogIndex;
-use dagmar_common::record::error_line::error_line;
 use dagmar_common::record::watch::{AttemptEnd, StepChange, WatchDetail};
 use dagmar_common::record::{
     AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold,
@@ -87,7 +86,7 @@ pub fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, Attemp
         status: attempt.status,
         reason: attempt.reason,
         duration: attempt.duration,
-        last_line: error_line(&attempt.last_lines).into(),
+        last_line: attempt.error_line().into(),
         is_cached: number == record.last_attempt() && CacheStatus::is_hit_in(&record.outputs),
     };
     Some((attempt.started_at.plus(attempt.duration), end))

@@ -1,6 +1,10 @@
 //! The layout of a run's graph with the states of its steps, for the web UI.
 
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+
 use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_diagram::{Diagram, Line, Shape, ShapeKind, ShapeState, StepStates};
 use dagmar_proto::convert::{edge_kind_to_wire, node_status_to_wire, step_kind_to_wire, timestamp};
@@ -8,12 +12,22 @@ use dagmar_proto::v1;
 
 use crate::steps::RunScan;
 
+const CACHED_LAYOUTS_MAX: usize = 16;
+
+/// The newest layouts. A large one takes seconds, and is requested after each change of its run.
+static LAYOUTS: Mutex<VecDeque<CachedLayout>> = Mutex::new(VecDeque::new());
+
+struct CachedLayout {
+    graph: Digest,
+    folded: HashSet<String>,
+    diagram: Arc<Diagram>,
+}
+
 pub fn lay_out(
     run: RunScan<'_>,
     request: &v1::GetDiagramRequest,
 ) -> Result<v1::GetDiagramResponse, Error> {
-    let folded = request.folded.iter().map(|id| to_dot_path(id)).collect();
-    let diagram = Diagram::for_web_ui(run.graph, &folded)?;
+    let diagram = cached_layout(&run, request.folded.iter().map(|id| to_dot_path(id)).collect())?;
     let states = StepStates::with_times(&diagram, run.record, run.entries)?;
     let unknown = ShapeState::default();
     let node = |shape: &Shape| node(shape, states.get(&shape.path).unwrap_or(&unknown));
@@ -23,6 +37,19 @@ pub fn lay_out(
         nodes: diagram.shapes.iter().map(node).collect(),
         edges: diagram.lines.iter().map(edge).collect(),
     })
+}
+
+fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagram>, Error> {
+    let lock = || LAYOUTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let graph = run.record.graph;
+    if let Some(cached) = lock().iter().find(|it| it.graph == graph && it.folded == folded) {
+        return Ok(cached.diagram.clone());
+    }
+    let diagram = Arc::new(Diagram::for_web_ui(run.graph, &folded)?);
+    let mut layouts = lock();
+    layouts.push_front(CachedLayout { graph, folded, diagram: diagram.clone() });
+    layouts.truncate(CACHED_LAYOUTS_MAX);
+    Ok(diagram)
 }
 
 fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {

@@ -2323,6 +2323,8 @@ export interface components {
             errorLine?: string;
             /** @description True if the failure does not fail the run, because of `on_failure` or `allow_failures`. */
             isHandled?: boolean;
+            /** @description For a step of `type: run`: the run that it has started, which has the cause. */
+            childRunId?: string;
         };
         /**
          * @description What a step does.

@@ -12,6 +12,7 @@ test("references are described at any depth", () => {
 test("other values keep their digits", () => {
   expect(describeValue("[1.0, 12345678901234567890]")).toBe("[1.0, 12345678901234567890]");
   expect(describeValue('"caf\\u00e9"')).toBe("café");
+  expect(describeValue(String.raw`["\u00e9\u0007\\u00e9"]`)).toBe(String.raw`["é\u0007\\u00e9"]`);
   expect(describeValue('"cut of')).toBe('"cut of');
 });
 

@@ -48,11 +48,18 @@ function describeReference(_key: string, value: unknown): unknown {
   return `${name ?? type} (${formatSize(size)})`;
 }
 
+/** Decodes escapes such as `\u00e9`, except those of ASCII and of control characters. */
+const decodeLetters = (json: string) =>
+  json.replace(/\\(?:u([0-9a-f]{4})|.)/gi, (text, hex = "0") => {
+    const code = Number.parseInt(hex, 16);
+    return code < 0xa0 ? text : String.fromCharCode(code);
+  });
+
 /** JSON with descriptions in place of files and objects. A string loses its quotes. */
 export function describeValue(json = "null"): string {
   // Parsing would round large integers, and turn 1.0 into 1.
   const needsParsing = json.startsWith('"') || json.includes('{"dagmar_');
-  if (!needsParsing || json === '""') return json;
+  if (!needsParsing || json === '""') return decodeLetters(json);
   try {
     const value: unknown = JSON.parse(json, describeReference);
     if (typeof value === "string") return value;

@@ -121,7 +121,11 @@ impl MetricFile {
         let mut follower = lock(&self.0);
         for Return { name, .. } in returns.iter().filter(|it| it.kind == ReturnKind::Metric) {
             let key = OutputKind::Parameter.key(name);
-            if let Some(OutputValue { value, .. }) = outputs.iter().find(|it| it.key == key) {
+            // The Python runtime records its own, with a name in lower case.
+            let recorded = follower.summary.metrics.get(&name.to_lowercase());
+            if let Some(OutputValue { value, .. }) = outputs.iter().find(|it| it.key == key)
+                && recorded.is_none_or(|last| last.json != value.raw_json())
+            {
                 follower.add(MetricRecord::tracked(name.clone(), None, value, clock::wall()));
             }
         }
@@ -304,6 +308,9 @@ mod tests {
     use dagmar_storage::log_segments;
     use tempfile::TempDir;
 
+    use dagmar_common::lease::OutputSource;
+    use dagmar_common::value::Value;
+
     use super::*;
 
     const FENCE: Fence = Fence(1);
@@ -362,6 +369,22 @@ mod tests {
         let second = " Loss 0.5 worst \"-Infinity\" commit \"12e4567\"";
         assert_eq!(records, ["1 Loss 0.10", second, "2 a b [1]", "3 Loss \"NaN\"", " last 1"]);
         assert!(stderr.starts_with("dagmar: ignored 2 lines of $DAGMAR_METRICS: exp"), "{stderr}");
+    }
+
+    #[test]
+    fn a_returned_metric_is_recorded_once() {
+        let fixture = Fixture::new(None);
+        fixture.append("\u{1e}track\t5\t0\tloss\t1\n");
+        let names = ["loss", "rows"];
+        let kind = ReturnKind::Metric;
+        let returns = names.map(|name| Return { kind, ..Return::named(name) });
+        let outputs = names.map(|name| OutputValue {
+            key: OutputKind::Parameter.key(name),
+            value: Value::infer("1"),
+            source: OutputSource::Variable,
+        });
+        fixture.file.summarize(&fixture.logs, &returns, &mut outputs.into());
+        assert_eq!(fixture.finish().0, ["0 loss 1", " rows 1"]);
     }
 
     #[test]

@@ -11,7 +11,6 @@ use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph::{Function, Graph, NodeKind, StepKind, Task, TaskCommand};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::display::shorten;
-use dagmar_common::record::error_line::error_line;
 use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
 use dagmar_common::record::{
     FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, child_run, step_settings,
@@ -187,7 +186,7 @@ impl TaskStep<'_> {
         response.environment = self.environment(&run_log.record)?;
         response.cache = self.cache();
         if let Some(attempt) = step.attempts.last().filter(|_| step.status == NodeStatus::Failed) {
-            response.error_line = error_line(&attempt.last_lines).to_owned();
+            response.error_line = attempt.error_line().to_owned();
         }
         if step.deciding_attempt().is_some() || trace.is_some() {
             let run_log = self.with_relevant_entries(run_log)?;

@@ -36,7 +36,8 @@ export function ApprovalCard({ runId, path, prompt = {} }: Props) {
           <p class={styles.question}>{message || "Should the run continue?"}</p>
           {missing.length > 0 && (
             <Notice tone="warning">
-              You should also see <code>{missing.join(", ")}</code>, but no artifact matches.
+              This approval names <code>{missing.join(", ")}</code>, but no earlier step stored a
+              matching file.
             </Notice>
           )}
           {truncated && (

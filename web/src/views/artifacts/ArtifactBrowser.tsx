@@ -53,7 +53,7 @@ function Browser({ scope, root }: { scope: Scope; root: Listing }) {
     <div class={styles.browser}>
       <FileTree scope={scope} root={root} selected={selected} />
       {selected ? (
-        <FileCard scope={scope} path={selected} />
+        <FileCard scope={scope} path={selected} isChosen={Boolean(file)} />
       ) : (
         <Card flush>
           <Loaded query={firstFile}>{() => null}</Loaded>

@@ -5,7 +5,7 @@ import { EmptyState } from "@/components/Feedback";
 import { lazy } from "@/components/lazy";
 import { classes } from "@/lib/classes";
 import { formatSize } from "@/lib/format";
-import type { StoredFile } from "./content";
+import type { PreviewProps } from "./content";
 import { type Format, formatOf, isLink, isTooLarge, MAX_DISPLAYED_BYTES } from "./formats";
 import { ImagePreview } from "./previews/ImagePreview";
 import { BinaryFile, Unreadable } from "./previews/NoPreview";
@@ -17,7 +17,7 @@ const DocumentPreview = lazy(
   async () => (await import("./previews/DocumentPreview")).DocumentPreview,
 );
 
-const PREVIEWS: Record<Format, ComponentType<StoredFile>> = {
+const PREVIEWS: Record<Format, ComponentType<PreviewProps>> = {
   image: ImagePreview,
   svg: FramePreview,
   html: FramePreview,
@@ -31,18 +31,26 @@ const PREVIEWS: Record<Format, ComponentType<StoredFile>> = {
   binary: BinaryFile,
 };
 
-interface Props extends StoredFile {
+interface Props extends PreviewProps {
   /** Takes less height, for a view that shows several files. */
   compact?: boolean;
 }
 
 /** The content of one file of any run, without a Card. */
-export function ArtifactPreview({ selector, artifact, compact }: Props) {
+export function ArtifactPreview({ selector, artifact, isChosen, compact }: Props) {
   const Preview = PREVIEWS[formatOf(artifact)];
-  const key = JSON.stringify([selector.runId, selector.step, artifact.path, artifact.sha256]);
+  const key = JSON.stringify([
+    selector.runId,
+    selector.step,
+    artifact.path,
+    artifact.sha256,
+    isChosen,
+  ]);
   return (
     <div key={key} class={classes(styles.preview, compact && styles.compact)}>
-      {whyNoPreview(artifact) ?? <Preview selector={selector} artifact={artifact} />}
+      {whyNoPreview(artifact) ?? (
+        <Preview selector={selector} artifact={artifact} isChosen={isChosen} />
+      )}
     </div>
   );
 }

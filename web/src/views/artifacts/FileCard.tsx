@@ -10,8 +10,14 @@ import { DownloadButton } from "./DownloadButton";
 import { isDirectory, isStored } from "./formats";
 import { type Found, lookUp, type Scope } from "./listing";
 
+interface Props {
+  scope: Scope;
+  path: string;
+  isChosen: boolean;
+}
+
 /** The selected artifact, with its preview. */
-export function FileCard({ scope, path }: { scope: Scope; path: string }) {
+export function FileCard({ scope, path, isChosen }: Props) {
   const query = useLoad(["artifact", scope, path], (signal) => lookUp(scope, path, signal), {
     follow: scope.runId,
   });
@@ -23,7 +29,7 @@ export function FileCard({ scope, path }: { scope: Scope; path: string }) {
       actions={file && <Actions {...file} />}
       flush
     >
-      <Loaded query={query}>{(file) => <Content file={file} />}</Loaded>
+      <Loaded query={query}>{(file) => <Content file={file} isChosen={isChosen} />}</Loaded>
     </Card>
   );
 }
@@ -52,7 +58,7 @@ function Actions({ selector, artifact }: Found) {
   );
 }
 
-function Content({ file }: { file: Found | null }) {
+function Content({ file, isChosen }: { file: Found | null; isChosen: boolean }) {
   if (!file) {
     return (
       <EmptyState icon={FileQuestion} title="There is no such artifact">
@@ -61,7 +67,9 @@ function Content({ file }: { file: Found | null }) {
     );
   }
   const { selector, artifact, linkTarget } = file;
-  if (!isDirectory(artifact)) return <ArtifactPreview selector={selector} artifact={artifact} />;
+  if (!isDirectory(artifact)) {
+    return <ArtifactPreview selector={selector} artifact={artifact} isChosen={isChosen} />;
+  }
   return (
     <EmptyState icon={Folder} title="This is a directory">
       {linkTarget ? (

@@ -11,6 +11,11 @@ export interface StoredFile {
   artifact: Artifact;
 }
 
+export interface PreviewProps extends StoredFile {
+  /** The user selected this file, so its scripts may start without asking. */
+  isChosen?: boolean;
+}
+
 export async function readRange(
   { selector, artifact }: StoredFile,
   [start, end]: [start: number, end: number],

@@ -14,23 +14,18 @@ import { urls } from "@/lib/router";
 import { LogExcerpt } from "@/views/logs/LogExcerpt";
 import styles from "./Failures.module.css";
 import { RetryButton } from "./RetryButton";
+import { FEW_FAILURES, useFailures } from "./use-failures";
 
-const FEW = 4;
-const MANY = 100;
+const MANY_FAILURES = 100;
+/** How many levels of child runs are searched for the cause of a failure. */
+const MAX_CHILD_DEPTH = 4;
 
 /** The failed steps of the run on display. `compact` shows only a line about the first. */
 export function Failures({ compact }: { compact: boolean }) {
-  const { runId, summary } = useLiveRun();
-  const [pageSize, setPageSize] = useState(FEW);
-  const enabled = Boolean(summary.counts?.failed);
-  const { data, error } = useCall(
-    "StepService/ListFailures",
-    { runId, pageSize },
-    { follow: runId, keepPrevious: true, enabled },
-  );
-  if (!enabled) return null;
+  const { runId } = useLiveRun();
+  const [pageSize, setPageSize] = useState(FEW_FAILURES);
+  const { failures = [], totalSize = 0, error } = useFailures(pageSize);
   if (error) return <ErrorNotice error={error} />;
-  const { failures = [], totalSize = 0 } = data ?? {};
   const [first, ...others] = failures;
   if (!first || (compact && first.isHandled)) return null;
   if (compact) {
@@ -41,11 +36,12 @@ export function Failures({ compact }: { compact: boolean }) {
     );
   }
 
-  const footer = totalSize > FEW && (
+  const isShort = pageSize === FEW_FAILURES;
+  const footer = totalSize > FEW_FAILURES && (
     <TableFooter>
       {formatCount(failures.length)} of {plural(totalSize, "failed step")}
-      <Button small onClick={() => setPageSize(pageSize === FEW ? MANY : FEW)}>
-        {pageSize === FEW ? "Show more" : "Show fewer"}
+      <Button small onClick={() => setPageSize(isShort ? MANY_FAILURES : FEW_FAILURES)}>
+        {isShort ? "Show more" : "Show fewer"}
       </Button>
     </TableFooter>
   );
@@ -58,7 +54,7 @@ export function Failures({ compact }: { compact: boolean }) {
       </Card>
     );
   }
-  const { path, item, reason = "", attempt, errorLine } = first;
+  const { path, item, reason = "", attempt, errorLine, childRunId } = first;
   return (
     <Card
       tone="danger"
@@ -96,9 +92,10 @@ export function Failures({ compact }: { compact: boolean }) {
       }
       flush
     >
-      {(attempt?.lastLines || others.length > 0) && (
+      {(attempt?.lastLines || childRunId || others.length > 0) && (
         <>
           {attempt?.lastLines && <LogExcerpt text={attempt.lastLines} errorLine={errorLine} />}
+          {childRunId && <ChildFailure runId={childRunId} depth={1} />}
           {others.length > 0 && <FailureRows failures={others} />}
           {footer}
         </>
@@ -107,18 +104,32 @@ export function Failures({ compact }: { compact: boolean }) {
   );
 }
 
-function FailureRows({ failures }: { failures: StepFailure[] }) {
+/** The first failure of a run that a failed step has started. */
+function ChildFailure({ runId, depth }: { runId: string; depth: number }) {
+  const failure = useCall("StepService/ListFailures", { runId, pageSize: 1 }).data?.failures?.[0];
+  if (!failure) return null;
+  if (failure.childRunId && depth < MAX_CHILD_DEPTH) {
+    return <ChildFailure runId={failure.childRunId} depth={depth + 1} />;
+  }
+  return <FailureRows failures={[failure]} childRunId={runId} />;
+}
+
+function FailureRows({ failures, childRunId }: { failures: StepFailure[]; childRunId?: string }) {
   const { runId } = useLiveRun();
   return (
-    <ul class={styles.rows} aria-label="Failed steps">
-      {failures.map(({ path, item, reason, errorLine }) => (
+    <ul class={styles.rows} aria-label={childRunId ? `Failure of ${childRunId}` : "Failed steps"}>
+      {failures.map(({ path, item, reason, errorLine, isHandled }) => (
         <li key={path}>
-          <StatusIcon state="failed" />
-          <a class="name truncate" href={urls.step(runId, path)}>
-            {path}
+          {isHandled ? (
+            <TriangleAlert class="muted" role="img" aria-label="handled failure" />
+          ) : (
+            <StatusIcon state="failed" />
+          )}
+          <a class="name truncate" href={urls.step(childRunId ?? runId, path)}>
+            {childRunId ? `${childRunId}/${path}` : path}
           </a>
           <span class="muted truncate" title={item}>
-            {item && formatItemLabel(item)}
+            {[item && formatItemLabel(item), isHandled && "handled"].filter(Boolean).join(" · ")}
           </span>
           <code class="truncate" title={errorLine || reason}>
             {errorLine || reason}

@@ -21,13 +21,16 @@ import { useNow } from "@/lib/hooks";
 import { urls } from "@/lib/router";
 import { formatCounts, formatTrigger, isInterrupted, isLive, startedAt } from "@/lib/states";
 import styles from "./RunMeta.module.css";
+import { useFailures } from "./use-failures";
 
 /** The line of facts below the heading of a run. */
 export function RunMeta() {
   const { summary } = useLiveRun();
   const context = useRunRecord(summary).data?.context;
   const commit = context && renderCommit(context);
-  const counts = formatCounts(summary.counts);
+  // The summary also counts the composites around a failed step.
+  const failed = useFailures().totalSize ?? summary.counts?.failed;
+  const counts = formatCounts({ ...summary.counts, failed });
   return (
     <>
       <Meta icon={Calendar} label="Started">
@@ -54,7 +57,7 @@ export function RunMeta() {
         <Meta icon={ListChecks} label="Steps">
           <span class={styles.counts}>
             <span aria-hidden>{counts}</span>
-            <CountsBar counts={summary.counts} />
+            <CountsBar counts={{ ...summary.counts, failed }} />
           </span>
         </Meta>
       )}

@@ -35,6 +35,7 @@ const markdownBlock = (text: string): Block => ({
 
 export function parseDocument({ text, isTruncated, isNotebook }: DocumentSource): Document {
   const document = bound(isNotebook ? notebookBlocks(text) : [markdownBlock(text)]);
+  if (document.blocks.length === 0) throw new Error("it has no cell with content");
   return { ...document, isTruncated: isTruncated || document.isTruncated };
 }
 

@@ -7,7 +7,7 @@ import { clip, MAX_CELL_LENGTH } from "./table";
 const MAX_LIST_ITEMS = 20;
 /** The decimal digits that a 32-bit float has. */
 const FLOAT_DIGITS = 7;
-const PER_MILLISECOND = { MILLIS: 1, MICROS: 1e3, NANOS: 1e6 };
+const FRACTION_DIGITS = { MILLIS: 3, MICROS: 6, NANOS: 9 };
 
 const TYPE_NAMES: Record<string, string> = {
   UTF8: "string",
@@ -28,15 +28,51 @@ export function typeName({ element, children }: SchemaTree): string {
 
 export const isNumericType = (name: string) => /^(u?int\d|float|double|decimal)/.test(name);
 
+/** A `Date` has only milliseconds, so the fraction is formatted separately. */
+export function formatTimestamp(ticks: bigint, unit: keyof typeof FRACTION_DIGITS): string {
+  const digits = FRACTION_DIGITS[unit];
+  const perSecond = 10n ** BigInt(digits);
+  const fraction = ((ticks % perSecond) + perSecond) % perSecond;
+  const date = new Date(Number((ticks - fraction) / perSecond) * 1000);
+  const text = String(simplify(date));
+  if (!fraction || Number.isNaN(date.getTime())) return text;
+  return `${text}.${String(fraction)
+    .padStart(digits, "0")
+    .replace(/(000)+$/, "")}`;
+}
+
+type Integer = number | bigint | Uint8Array;
+
+/** Bytes are big-endian, in two's complement. */
+function toBigInt(value: Integer): bigint {
+  if (!(value instanceof Uint8Array)) return BigInt(value);
+  const unsigned = value.reduce((sum, byte) => (sum << 8n) | BigInt(byte), 0n);
+  return BigInt.asIntN(8 * value.length, unsigned);
+}
+
+function formatDecimal(unscaled: bigint, scale: number): string {
+  if (scale <= 0) return String(unscaled);
+  const digits = String(unscaled)
+    .replace("-", "")
+    .padStart(scale + 1, "0");
+  return `${unscaled < 0n ? "-" : ""}${digits.slice(0, -scale)}.${digits.slice(-scale)}`;
+}
+
+/** Formats the stored integers of a decimal or a time, for which hyparquet has no parser option. */
+export function integerFormat(element: SchemaElement): ((value: Integer) => string) | undefined {
+  const { logical_type: logical, converted_type: converted, scale = 0 } = element;
+  if (logical?.type === "TIME") {
+    return (value) => formatTimestamp(toBigInt(value), logical.unit).replace("1970-01-01 ", "");
+  }
+  if (logical?.type === "DECIMAL") return (value) => formatDecimal(toBigInt(value), logical.scale);
+  if (converted === "DECIMAL") return (value) => formatDecimal(toBigInt(value), scale);
+  return undefined;
+}
+
 export function formatValue(value: unknown, element: SchemaElement): string | null {
   if (value === null || value === undefined) return null;
-  if (element.logical_type?.type === "TIME") {
-    const milliseconds = Number(value) / PER_MILLISECOND[element.logical_type.unit];
-    return String(simplify(new Date(milliseconds))).replace("1970-01-01 ", "");
-  }
-  if (typeof value === "number") {
-    if (element.type === "FLOAT") return String(Number(value.toPrecision(FLOAT_DIGITS)));
-    if (element.scale) return value.toFixed(Math.min(element.scale, 100));
+  if (typeof value === "number" && element.type === "FLOAT") {
+    return String(Number(value.toPrecision(FLOAT_DIGITS)));
   }
   const plain = simplify(value);
   if (value instanceof Date && element.converted_type === "DATE") return String(plain).slice(0, 10);

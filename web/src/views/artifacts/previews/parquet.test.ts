@@ -37,6 +37,68 @@ test("values are shown by their type, across row groups", async () => {
   ]);
 });
 
+for (const type of ["INT32", "INT64", "FIXED_LEN_BYTE_ARRAY", "BYTE_ARRAY"] as const) {
+  test(`decimals are exact in ${type}, also in lists`, async () => {
+    const [precision, large, text] =
+      type === "INT32"
+        ? [9, 123456789n, "1234567.89"]
+        : [18, 123456789012345678n, "1234567890123456.78"];
+    const decimal = {
+      type,
+      type_length: type === "FIXED_LEN_BYTE_ARRAY" ? 9 : undefined,
+      converted_type: "DECIMAL",
+      repetition_type: "OPTIONAL",
+      precision,
+      scale: 2,
+    } as const;
+    const data = [large, -large, -5n, 0n, null];
+    const { columns } = await previewOf({
+      schema: [
+        { name: "root", num_children: 2 },
+        { name: "price", ...decimal },
+        { name: "prices", converted_type: "LIST", repetition_type: "OPTIONAL", num_children: 1 },
+        { name: "list", repetition_type: "REPEATED", num_children: 1 },
+        { name: "element", ...decimal },
+      ],
+      columnData: [
+        { name: "price", data },
+        { name: "prices", data: data.map(() => data) },
+      ],
+    });
+    const expected = [text, `-${text}`, "-0.05", "0.00", null];
+    expect(columns[0]?.cells).toEqual(expected);
+    expect(columns[1]?.cells?.[0]).toBe(JSON.stringify(expected));
+  });
+}
+
+test("timestamps and times keep their precision", async () => {
+  const column = (type: "TIMESTAMP" | "TIME", unit: "MICROS" | "NANOS") =>
+    ({
+      name: type + unit,
+      type: "INT64",
+      repetition_type: "REQUIRED",
+      logical_type: { type, unit, isAdjustedToUTC: true },
+    }) as const;
+  const fields = [
+    column("TIMESTAMP", "MICROS"),
+    column("TIMESTAMP", "NANOS"),
+    column("TIME", "MICROS"),
+  ];
+  const { columns } = await previewOf({
+    schema: [{ name: "root", num_children: 3 }, ...fields],
+    columnData: [
+      { name: "TIMESTAMPMICROS", data: [1_456_789n, 2n ** 63n - 1n] },
+      { name: "TIMESTAMPNANOS", data: [-1n, 1_000_000_000n] },
+      { name: "TIMEMICROS", data: [1_456_789n, 500_000n] },
+    ],
+  });
+  expect(columns.map(({ cells }) => cells)).toEqual([
+    ["1970-01-01 00:00:01.456789", "out of range"],
+    ["1969-12-31 23:59:59.999999999", "1970-01-01 00:00:01"],
+    ["00:00:01.456789", "00:00:00.500"],
+  ]);
+});
+
 test("only the first pages of a large row group are read, also of lists", async () => {
   const numbers = range(500_000).map((index) => index + 0.5);
   const table = await previewOf({

@@ -14,7 +14,13 @@ import { DEFAULT_PARSERS } from "hyparquet/src/convert.js";
 import { getMaxRepetitionLevel, getTreePath, isFlatColumn } from "hyparquet/src/schema.js";
 import { formatSize } from "@/lib/format";
 import { Budget, readFirstPages } from "./parquet-pages";
-import { formatValue, isNumericType, typeName } from "./parquet-values";
+import {
+  formatTimestamp,
+  formatValue,
+  integerFormat,
+  isNumericType,
+  typeName,
+} from "./parquet-values";
 import { type Column, clip, MAX_COLUMNS, MAX_ROWS, type TableHead } from "./table";
 import type { Read } from "./worker";
 
@@ -27,15 +33,27 @@ const MAX_ROW_GROUPS = 10;
 /** Leaves two of the browser's six connections to the rest of the page. */
 const PARALLEL_COLUMNS = 4;
 
+const PARSERS = {
+  ...DEFAULT_PARSERS,
+  timestampFromMicroseconds: (ticks: bigint) => formatTimestamp(ticks, "MICROS"),
+  timestampFromNanoseconds: (ticks: bigint) => formatTimestamp(ticks, "NANOS"),
+};
+
 /** A page can have a million values. These return functions, so that only those shown are parsed. */
 const DEFERRED_PARSERS = {
-  ...DEFAULT_PARSERS,
+  ...PARSERS,
   ...Object.fromEntries(
-    Object.entries(DEFAULT_PARSERS).map(([name, parse]) => [
-      name,
-      (raw: never) => () => parse(raw),
-    ]),
+    Object.entries(PARSERS).map(([name, parse]) => [name, (raw: never) => () => parse(raw)]),
   ),
+};
+
+/** Within a list or a struct, a value is formatted only if it is shown, or is the key of a map. */
+const lazyText = (format: () => string) => ({ toJSON: format, toString: format });
+
+const NESTED_PARSERS = {
+  ...PARSERS,
+  timestampFromMicroseconds: (ticks: bigint) => lazyText(() => formatTimestamp(ticks, "MICROS")),
+  timestampFromNanoseconds: (ticks: bigint) => lazyText(() => formatTimestamp(ticks, "NANOS")),
 };
 
 class Unsupported extends Error {}
@@ -153,23 +171,30 @@ async function readValues(source: Source, field: SchemaTree, group: RowGroup, wa
     const isRepeated = getMaxRepetitionLevel(schemaPath.slice(1)) > 0;
     const pages = await readFirstPages({ chunk, rowCount, isRepeated }, read, budget);
     if (!pages) return [];
-    const { element } = schemaPath.at(-1) ?? field;
+    const { element: annotated } = schemaPath.at(-1) ?? field;
+    const format = integerFormat(annotated);
+    // With the annotation, hyparquet would round a decimal to a double.
+    const element = format ? { ...annotated, converted_type: undefined } : annotated;
     const isFlat = isFlatColumn(schemaPath);
     const decoder = { pathInSchema, type, element, schemaPath, codec, compressors, utf8: false };
     const leaf = readColumn({ view: pages.view, offset: 0 }, selection, {
       ...decoder,
-      parsers: isFlat ? DEFERRED_PARSERS : DEFAULT_PARSERS,
+      parsers: isFlat ? DEFERRED_PARSERS : NESTED_PARSERS,
     });
     if (isFlat) {
       const values = leaf.data.flatMap((page) => Array.from<unknown>(page.slice(0, wanted)));
       return values
         .slice(0, wanted)
-        .map((value) => (typeof value === "function" ? value() : value));
+        .map((value) => (typeof value === "function" ? value() : value))
+        .map((value) => (format && value !== null ? format(value) : value));
+    }
+    if (format) {
+      leaf.data = leaf.data.map((page) => Array.from(page, (raw) => lazyText(() => format(raw))));
     }
     leaves.set(pathInSchema.join("."), leaf);
     // The last list may continue on the next page.
     const partialRows = isRepeated && !pages.isComplete ? 1 : 0;
     rowCount = Math.min(rowCount, (leaf.numRows ?? 0) - partialRows);
   }
-  return assembleColumn(field, leaves, DEFAULT_PARSERS, 0, Math.max(0, rowCount)) as unknown[];
+  return assembleColumn(field, leaves, PARSERS, 0, Math.max(0, rowCount)) as unknown[];
 }

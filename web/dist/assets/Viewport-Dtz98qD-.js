@@ -1,1 +1,0 @@
-import{F as e,Jt as t,Kt as n,ar as r,jt as i,pr as a}from"./index-B5Wi5Go9.js";function o({artifact:i,isTruncated:o,grows:c,children:l}){return r(a,{children:[r(n,{label:`Preview of ${i.path}`,class:t(e.viewport,c&&e.grows),children:l}),o&&r(s,{})]})}var s=()=>r(i,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
