@@ -112,6 +112,7 @@ export class Project {
       for (const run of stdout.split("\n").filter(Boolean)) await this.exec("cancel", run);
     }
     for (const child of this.children) child.kill("SIGKILL");
-    rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 });
+    // A detached process still writes its run's archive and the index after the run has ended.
+    await expect(() => rmSync(this.directory, { recursive: true, force: true })).toPass();
   }
 }
