@@ -59,6 +59,12 @@ pub enum EnvelopeKind {
     CacheEntry = 22,
     /// The submission from which the runs of a deployed pipeline start.
     PipelineTemplate = 23,
+    /// The table of contents of a history segment.
+    HistoryContents = 30,
+    /// The names and sizes of the files of an archive in a history segment.
+    ArchiveListing = 31,
+    /// A run in the index of a history.
+    IndexedRun = 32,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

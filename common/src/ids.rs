@@ -77,6 +77,10 @@ number! {
     LogIndex(u64)
 }
 number! {
+    /// Counts the committed changes to a cluster's history of finished runs.
+    HistoryPosition(u64)
+}
+number! {
     /// A member of the coordinator. A new disk makes a new member, so ids are never reused.
     ReplicaId(u64)
 }

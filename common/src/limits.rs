@@ -106,7 +106,7 @@ pub const SHOWN_FILES_MAX: usize = 20;
 /// The text that the templates of one step may produce, and the largest value that they may use.
 pub const SUBSTITUTED_BYTES_MAX: usize = 96 << 10;
 
-/// Suffixes tried for a generated run id that is taken; after them the run's number is appended.
+/// Suffixes tried for a generated run id that is taken; the last resort derives from the run's number.
 pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
 
 /// One entry of the log; what does not fit goes into the next one.
@@ -127,6 +127,12 @@ pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
 pub const STAGED_BYTES_MAX: usize = 512 << 20;
 /// How long the response to a request is retained (log time), so that a retry gets it again.
 pub const REQUEST_DEDUP_TTL: Span = Span::from_secs(24 * 3_600);
+/// The responses that are retained. Beyond this, the oldest are dropped early.
+pub const REQUEST_DEDUP_MAX: u32 = 200_000;
+/// The archived runs whose summaries stay in the replicated state.
+pub const ARCHIVED_SUMMARIES_MAX: u32 = 10_000;
+/// Ended runs that wait for their archive. Beyond this, submissions wait.
+pub const ARCHIVE_BACKLOG_MAX: usize = 5_000;
 
 /// Pairs of class and worker examined in one entry; the next entry continues where this one
 /// stopped.

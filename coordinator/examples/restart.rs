@@ -183,6 +183,7 @@ impl Log {
             graph: Payload::Staged(digest),
             parameters: Payload::Inline(stored::encode_parameters(&[])),
             context: Default::default(),
+            history: Default::default(),
         })])?;
         let is_submitted = matches!(self.applied.replies[..], [Reply::Submitted { .. }]);
         anyhow::ensure!(is_submitted, "{:?}", self.applied.replies);

@@ -2,7 +2,7 @@
 
 mod retention;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,19 +13,17 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
-use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::paging::ParameterFilter;
-use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
+use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch};
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
-use crate::background::archive_mirror::ArchiveMirror;
 use crate::free_space;
 use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
+use crate::history::ClusterHistory;
 use crate::live_runs::LiveRuns;
 use crate::pipelines::template;
 use crate::raft::backup::Backups;
@@ -39,8 +37,7 @@ const ARCHIVE_POLLS_MAX: u32 = 500;
 #[derive(Clone)]
 pub struct ClusterBackend {
     live: LiveRuns,
-    history: RunHistory,
-    mirror: Option<Arc<ArchiveMirror>>,
+    history: ClusterHistory,
     /// Holds the code snapshots of runs.
     blobs: ClusterBlobs,
     output: Arc<WorkerLogs>,
@@ -51,14 +48,13 @@ pub struct ClusterBackend {
 impl ClusterBackend {
     pub(crate) fn new(
         live: LiveRuns,
-        history: RunHistory,
-        mirror: Option<Arc<ArchiveMirror>>,
+        history: ClusterHistory,
         blobs: ClusterBlobs,
         output: Arc<WorkerLogs>,
         backups: Option<Arc<Backups>>,
         destinations: Arc<Destinations>,
     ) -> Self {
-        ClusterBackend { live, history, mirror, blobs, output, backups, destinations }
+        ClusterBackend { live, history, blobs, output, backups, destinations }
     }
 
     /// Checks a run's destinations, and blocks blob deletion until the run is in the state. Every
@@ -74,12 +70,18 @@ impl ClusterBackend {
         self.blobs.lock_for_run_start(submission)
     }
 
+    fn last_archived_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
+        self.history.catch_up()?;
+        self.history.index().last_generation(run)
+    }
+
     /// Waits for the archive of a run that has just ended.
     fn wait_until_archived(&self, run: &RunId) -> Result<(), Error> {
         for _ in 0..ARCHIVE_POLLS_MAX {
             match self.live.progress(run, 0) {
                 Ok(progress) if progress.summary.status != RunStatus::Running => {
                     self.live.handle.quarantine().check(run)?;
+                    self.history.backlog().flush();
                     std::thread::sleep(ARCHIVE_POLL_INTERVAL);
                 }
                 _ => return Ok(()),
@@ -88,34 +90,18 @@ impl ClusterBackend {
         Err(Error::new(Code::Busy, format!("{run} is still being archived"))
             .with_help("try again in a moment"))
     }
-
-    fn merge(live: Vec<RunSummary>, history: &RunHistory) -> Result<Vec<RunSummary>, Error> {
-        let live_ids: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
-        let ended = history.list()?;
-        for damage in &ended.damage {
-            tracing::warn!("{damage}");
-        }
-        let mut runs = ended.runs;
-        runs.retain(|run| !live_ids.contains(&run.run_id));
-        runs.extend(live);
-        runs.sort_by(|a, b| (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id)));
-        Ok(runs)
-    }
 }
 
 impl RunBackend for ClusterBackend {
-    fn history(&self) -> Result<RunHistory, Error> {
-        // Earlier leaders may have archived runs that this coordinator has not seen.
-        self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
-        Ok(self.history.clone())
+    fn history(&self) -> Result<Arc<dyn RunHistory>, Error> {
+        self.history.catch_up()?;
+        Ok(Arc::new(self.history.clone()))
     }
 
-    /// The history, or while the shared store is unreachable, this coordinator's copy of it. Live
-    /// runs need no store, so they must stay listed.
-    fn available_history(&self) -> Result<RunHistory, Error> {
-        let is_store_unavailable =
-            self.mirror.as_ref().is_some_and(|mirror| mirror.is_store_unavailable());
-        if is_store_unavailable { Ok(self.history.clone()) } else { self.history() }
+    /// Live runs need no store, so they must stay listed while it is unreachable.
+    fn available_history(&self) -> Result<Arc<dyn RunHistory>, Error> {
+        self.history.try_catch_up()?;
+        Ok(Arc::new(self.history.clone()))
     }
 
     /// A run leaves the state only when its archive is durable, so one of the two has it.
@@ -124,14 +110,13 @@ impl RunBackend for ClusterBackend {
         run: &RunId,
         call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let shared = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run));
-        let logs = shared.unwrap_or_else(|| self.live.logs.clone());
+        let logs = self.history.output_of(run);
         // A live run has the output of its earlier generations, too.
         let mut live = self.live.clone();
         live.logs = logs.clone();
         match call(&live) {
             Err(error) if error.code == Code::NotFound => {
-                match Archive::newest(&self.history()?, run)? {
+                match Archive::newest(&*self.history()?, run)? {
                     Some(archive) => call(&ArchivedRuns::new(archive, logs)),
                     None => Err(error),
                 }
@@ -144,7 +129,7 @@ impl RunBackend for ClusterBackend {
         self.wait_until_archived(run)?;
         match self.live.summary(run) {
             Err(error) if error.code == Code::NotFound => {
-                Archive::newest(&self.history()?, run)?.ok_or(error).map(Some)
+                Archive::newest(&*self.history()?, run)?.ok_or(error).map(Some)
             }
             live => live.map(|_| None),
         }
@@ -164,19 +149,11 @@ impl RunBackend for ClusterBackend {
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
         match self.live.summary(run) {
-            Err(error) if error.code == Code::NotFound => self.available_history()?.contains(run),
+            Err(error) if error.code == Code::NotFound => {
+                Ok(!self.history()?.generations(run)?.is_empty())
+            }
             result => result.map(|_| true),
         }
-    }
-
-    fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
-        let live = self.live.list()?;
-        Self::merge(live, &self.available_history()?)
-    }
-
-    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error> {
-        let history = self.available_history()?;
-        paging::page(self.live.list()?, &history, query, filter)
     }
 
     fn live(&self) -> Result<Vec<RunSummary>, Error> {
@@ -191,11 +168,11 @@ impl RunBackend for ClusterBackend {
     }
 
     fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {
-        free_space::check(self.history.directory())?;
+        free_space::check(self.history.data_dir())?;
+        self.history.backlog().wait_for_capacity()?;
         let run = &launch.submission.run;
         if let Some(import) = launch.import.as_ref().filter(|import| import.generation > 0)
-            && let Some(archive) = Archive::newest(&self.history()?, run)?
-            && archive.manifest.record.generation >= import.generation
+            && self.last_archived_generation(run)? >= Some(import.generation)
         {
             return Err(Error::new(
                 Code::RunIdTaken,
@@ -207,7 +184,7 @@ impl RunBackend for ClusterBackend {
         if launch.import.is_some() {
             self.blobs.import_checkpoints(&mut launch.submission)?;
         }
-        let run = self.live.launch(&launch)?;
+        let run = self.live.launch(&launch, Some(&self.history))?;
         // The run is accepted even if its warnings cannot be computed.
         let warnings = self.live.unschedulable_steps(&run).unwrap_or_default();
         Ok(StartedRun { warnings, ..StartedRun::detached(run) })

@@ -12,15 +12,14 @@ use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
 use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
 use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
-use dagmar_runs::RunHistory;
 use dagmar_runs::logs::LogReader;
 use dagmar_storage::BlobSource;
 
-use crate::background::archive_mirror::ArchiveMirror;
-use crate::background::archiver::Archiver;
 use crate::background::child_runs::{ChildRuns, LateChildStarter};
 use crate::background::condition_evaluator::Evaluator;
 use crate::background::run_sinks::{AlertDispatcher, RunSinks};
+use crate::history::ClusterHistory;
+use crate::history::archiver::Archiver;
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::DiskThread;
 use crate::raft::driver::{Driver, DriverError, DriverParts, SnapshotWriter};
@@ -51,11 +50,9 @@ pub struct CoordinatorConfig {
     /// How long a worker may be unreachable before its leases end; `None` means the default.
     pub lost_after: Option<Span>,
     /// Where ended runs are archived; None if the owner of the coordinator does that.
-    pub history: Option<RunHistory>,
+    pub history: Option<ClusterHistory>,
     /// Starts the children of steps of `type: run`; None if nothing can be deployed here.
     pub child_starter: Option<LateChildStarter>,
-    /// Shares the archives with other coordinators.
-    pub mirror: Option<Arc<ArchiveMirror>>,
     /// Delivers notifications and ended runs.
     pub run_sinks: RunSinks,
     /// The catalog, for large values and the listings of directories.
@@ -150,7 +147,6 @@ fn drive<L: WorkerTransport>(
         lost_after,
         history,
         child_starter,
-        mirror,
         run_sinks,
         blobs,
     } = config;
@@ -181,8 +177,7 @@ fn drive<L: WorkerTransport>(
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
     let evaluator = Evaluator::new(handle.clone(), blobs);
     let alerts = AlertDispatcher::new(handle.clone(), run_sinks.clone());
-    let archiver =
-        history.map(|history| Archiver::start(history, mirror, run_sinks, handle.clone()));
+    let archiver = history.map(|history| Archiver::start(history, run_sinks));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
     let child_runs = ChildRuns::new(handle.clone(), child_starter);
     let peers = peers.map(|(roster, network, log)| {

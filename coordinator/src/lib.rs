@@ -7,6 +7,7 @@ mod coordinator;
 pub mod daemon;
 mod free_space;
 pub mod grpc;
+pub mod history;
 pub mod live_runs;
 mod pipelines;
 pub mod quarantine;

@@ -18,7 +18,7 @@ use dagmar_common::graph::encode;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::record::watch::{RunProgress, select_steps};
-use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary, display};
+use dagmar_common::record::{RunLogEntry, RunRecord, RunSummary, display};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
@@ -73,7 +73,7 @@ impl LiveRuns {
     }
 
     pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
-        self.handle.copy_of_run(run).map_err(|stopped| self.stopped_error(stopped))
+        self.handle.copy_of_runs(vec![run.clone()]).map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn subscribe(&self, run: RunNo) -> Result<Subscription, Error> {
@@ -174,24 +174,16 @@ pub(crate) fn run_log_of(
     running_trials: RunningTrials,
     run: &RunId,
 ) -> Result<RunLog, Error> {
-    folded_run_log(state, running_trials, run, None)
+    let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
+    let (record, graph) = record_and_graph(&view.with_running(&running_trials));
+    let entries = stream_entries(state, running_trials, run.clone())?;
+    Ok(RunLog { record, graph, entries })
 }
 
-/// Like `run_log_of`, optionally folding identical frames in the producer: sending each frame to
-/// another thread costs more than folding.
-pub(crate) fn folded_run_log(
-    state: State,
-    running_trials: RunningTrials,
-    run: &RunId,
-    folder: Option<FrameFolder>,
-) -> Result<RunLog, Error> {
-    let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
+pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
     let graph = Bytes::from(encode(view.graph()));
     // The state does not hash a graph again when a step has extended it.
-    let record =
-        RunRecord { graph: Digest::of(&graph), ..view.with_running(&running_trials).record() };
-    let entries = stream_entries(state, running_trials, run.clone(), folder)?;
-    Ok(RunLog { record, graph, entries })
+    (RunRecord { graph: Digest::of(&graph), ..view.record() }, graph)
 }
 
 /// Reads the entries of one run from a copied state, on a thread that ends with them or with their
@@ -200,25 +192,16 @@ fn stream_entries(
     state: State,
     running_trials: RunningTrials,
     run: RunId,
-    mut folder: Option<FrameFolder>,
 ) -> Result<RunLogEntries, Error> {
     let (sender, receiver) = bounded::<Result<RunLogEntry, Error>>(ENTRIES_MAX);
     let failures = sender.clone();
     let send_all = move || {
         let view = state.find_run(&run).ok_or_else(|| no_such_run(&run))?;
-        let send = |batch: &mut Vec<_>| batch.drain(..).all(|entry| sender.send(Ok(entry)).is_ok());
-        let mut ready = Vec::new();
         for entry in view.with_running(&running_trials).node_records() {
-            match &mut folder {
-                Some(folder) => folder.push(entry, &mut ready),
-                None => ready.push(entry),
-            }
-            if !send(&mut ready) {
-                return Ok(());
+            if sender.send(Ok(entry)).is_err() {
+                break;
             }
         }
-        folder.unwrap_or_default().finish(&mut ready);
-        send(&mut ready);
         Ok(())
     };
     let produce = move || {
@@ -318,7 +301,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_detail(reason)
                 .with_help("try again when the run has ended")
         }
-        Refusal::NotStaged | Refusal::StagingFull => {
+        Refusal::NotStaged | Refusal::StagingFull | Refusal::StaleHistory => {
             Error::new(Code::Busy, "too many concurrent submissions; try again later")
         }
         Refusal::UnsupportedByReplicas => {

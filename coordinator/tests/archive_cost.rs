@@ -4,24 +4,27 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, Session, StreamNo};
 use dagmar_common::lease::{Sequenced, ToWorker};
-use dagmar_common::record::RunStatus;
-use dagmar_common::time::{BootTime, WallTime};
+use dagmar_common::time::BootTime;
 use dagmar_coordinator::background::run_sinks::RunSinks;
+use dagmar_coordinator::history::store::SegmentStore;
+use dagmar_coordinator::history::{ClusterHistory, HistoryConfig};
 use dagmar_coordinator::raft::handle::DriverHandle;
 use dagmar_coordinator::raft::open::OpenLog;
 use dagmar_coordinator::raft::worker_transport::WorkerTransport;
+use dagmar_coordinator::worker_logs::WorkerLogs;
 use dagmar_coordinator::{Coordinator, CoordinatorConfig, InitialLog};
 use dagmar_coordinator_core::command::{Command, Payload, SubmitRun};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::stored::encode_parameters;
 use dagmar_member::StreamEvent;
-use dagmar_runs::RunHistory;
+use tokio::runtime::Runtime;
 
 struct CountingAllocator;
 
@@ -61,13 +64,20 @@ impl WorkerTransport for NoWorkers {
     }
 }
 
-/// Starts a coordinator whose state remembers `earlier_runs` runs that have no archive any more.
-fn coordinator(data_dir: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
-    let mut log = OpenLog::open_or_create(&data_dir.join("log"))?;
-    for number in 0..earlier_runs {
-        let (run, times) = (RunId::new(&format!("earlier-{number}")), (WallTime(0), WallTime(0)));
-        log.state.mark_archived_after_backup((&run, 0), RunStatus::Succeeded, times);
-    }
+fn coordinator(
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> anyhow::Result<(Coordinator, ClusterHistory)> {
+    let (log, (handle, inputs)) =
+        (OpenLog::open_or_create(&data_dir.join("log"))?, DriverHandle::new());
+    let history = ClusterHistory::start(HistoryConfig {
+        data_dir,
+        store: SegmentStore::local(data_dir, runtime.handle().clone())?,
+        cache_bytes: 0,
+        logs: Arc::new(WorkerLogs::open(&data_dir.join("output"))?),
+        driver: handle.clone(),
+        is_leader: Box::new(|| false),
+    })?;
     let config = CoordinatorConfig {
         child_starter: None,
         initial_log: InitialLog::Open(Box::new(log)),
@@ -75,12 +85,11 @@ fn coordinator(data_dir: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator
         local_worker: None,
         election_timeout: None,
         lost_after: None,
-        history: Some(RunHistory::at(data_dir)),
-        mirror: None,
+        history: Some(history.clone()),
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        blobs: std::sync::Arc::new(dagmar_storage::NoBlobs),
+        blobs: Arc::new(dagmar_storage::NoBlobs),
     };
-    Ok(Coordinator::start(config, DriverHandle::new(), NoWorkers)?)
+    Ok((Coordinator::start(config, (handle, inputs), NoWorkers)?, history))
 }
 
 fn submission(number: u128, step: &str) -> Command {
@@ -93,14 +102,24 @@ fn submission(number: u128, step: &str) -> Command {
         graph: Payload::Inline(encode(&compiled.graph.expect("the pipeline is valid"))),
         parameters: Payload::Inline(encode_parameters(&[])),
         context: Default::default(),
+        history: Default::default(),
     })
 }
 
 /// The minimum that one of several runs allocates; the others may pay for a table's growth.
-fn allocated_per_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize> {
+fn allocated_per_run(
+    runtime: &Runtime,
+    earlier_runs: u128,
+    waiting_runs: u128,
+) -> anyhow::Result<usize> {
     let data_dir = tempfile::tempdir()?;
-    let coordinator = coordinator(data_dir.path(), earlier_runs)?;
+    let (coordinator, history) = coordinator(data_dir.path(), runtime)?;
     let handle = coordinator.handle();
+    let earlier = (0..earlier_runs).map(|number| submission(1 << 32 | number, "{type: stub}"));
+    handle.propose_all(earlier.collect())?;
+    while handle.read(|state| state.runs().next().is_some())? {
+        std::thread::sleep(Duration::from_millis(20));
+    }
     let waiting = (0..waiting_runs).map(|number| submission(100 + number, "{command: x}"));
     let replies = handle.propose_all(waiting.collect())?;
     assert!(replies.iter().all(|reply| matches!(reply, Reply::Submitted { .. })));
@@ -112,6 +131,7 @@ fn allocated_per_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<us
             anyhow::bail!("the run was not accepted");
         };
         while handle.read(move |state| state.run(number).is_some())? {
+            history.backlog().flush();
             std::thread::sleep(Duration::from_millis(20));
         }
         min_bytes = min_bytes.min(ALLOCATED.load(Ordering::Relaxed) - before);
@@ -122,8 +142,11 @@ fn allocated_per_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<us
 
 #[test]
 fn the_cost_of_a_run_does_not_depend_on_other_runs() -> anyhow::Result<()> {
-    let baseline = allocated_per_run(0, 0)?;
-    let (after_many, with_many) = (allocated_per_run(100_000, 0)?, allocated_per_run(0, 3_000)?);
+    // The threads of a history may outlive their coordinator by a moment.
+    let runtime = Box::leak(Box::new(Runtime::new()?));
+    let baseline = allocated_per_run(runtime, 0, 0)?;
+    let (after_many, with_many) =
+        (allocated_per_run(runtime, 3_000, 0)?, allocated_per_run(runtime, 0, 3_000)?);
     println!("{baseline} bytes alone, {after_many} after many runs, {with_many} beside many");
     assert!(after_many.max(with_many) < baseline * 3 / 2);
     Ok(())

@@ -8,7 +8,6 @@ use dagmar_api::{CompletedRun, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
-use dagmar_runs::index;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::{Project, logs, recorded_code, run_sinks};
@@ -34,7 +33,7 @@ pub fn archive(
     tracing::debug!(run = %live.run(), "archived the run");
     let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
-    index::append(&history, &summary)?;
+    history.add_to_index(&manifest)?;
     let is_written = |name: &String| fs::metadata(segments.join(name)).is_ok_and(|it| it.len() > 0);
     let has_output = manifest.logs.iter().any(is_written);
     let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
@@ -79,15 +78,9 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             continue;
         }
         let Some(live) = LiveRun::adopt(project, &run)? else { continue };
-        let is_listed = index::read(&history)?
-            .runs
-            .iter()
-            .any(|indexed| indexed.run_id == run && indexed.generation == generation);
-        if !is_listed {
-            // A sink may be unreachable, which must not block other runs.
-            _ = run_sinks::deliver(project, &run);
-            index::append(&history, &archive.summary())?;
-        }
+        // The owner may have delivered it already. An unreachable sink must not block other runs.
+        _ = run_sinks::deliver(project, &run);
+        history.add_to_index(&archive.manifest)?;
         live.remove()?;
     }
     Ok(())

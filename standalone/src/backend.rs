@@ -13,15 +13,14 @@ use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::paging::{ParameterFilter, page_in_memory};
+use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::{
-    ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
+    ArchivedRuns, RecoveryAction, Retention, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
     data_parameters,
 };
 use dagmar_storage::BlobStore;
@@ -137,36 +136,10 @@ impl StandaloneBackend {
         }
     }
 
-    /// Returns all live runs and at least the newest `limit` ended ones, oldest first, with the
-    /// state of the live ones. Calls `on_damage` for anything that cannot be read.
-    pub fn scan(
-        &self,
-        limit: Option<usize>,
-        on_damage: impl Fn(&str),
-    ) -> Result<Vec<(RunSummary, RunPresence)>, Error> {
-        // Live runs first, so that a run that ends in between is found twice instead of missed.
-        let live = live_directory::list(&self.project)?;
-        let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
-        let index = match limit {
-            Some(limit) => history.newest(limit, name)?.0,
-            None => history.list_with(name)?,
-        };
-        index.damage.iter().for_each(|damage| on_damage(damage));
-        let mut runs: Vec<_> =
-            index.runs.into_iter().map(|run| (run, RunPresence::Ended)).collect();
-        for (run, presence) in live {
-            match presence {
-                _ if self.is_archived(&run) => {}
-                Ok(presence) => {
-                    runs.retain(|(earlier, _)| earlier.run_id != run);
-                    runs.push((self.summary_from_files(&run), presence));
-                }
-                Err(error) => on_damage(&error.message),
-            }
-        }
-        runs.sort_by(|(a, _), (b, _)| {
-            (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id))
-        });
+    /// The runs that have a live directory and have not ended.
+    fn unarchived(&self) -> Result<Vec<(RunId, Result<RunPresence, Error>)>, Error> {
+        let mut runs = live_directory::list(&self.project)?;
+        runs.retain(|(run, _)| !self.is_archived(run));
         Ok(runs)
     }
 
@@ -198,7 +171,7 @@ impl StandaloneBackend {
         }
     }
 
-    /// Adds to a summary what only the owner or the files beside the archive know.
+    /// Adds to a summary what only the owner knows.
     fn enrich(&self, mut summary: RunSummary, presence: &RunPresence) -> RunSummary {
         let run = summary.run_id.clone();
         match presence {
@@ -211,18 +184,13 @@ impl StandaloneBackend {
                 Err(error) => self.notices.warn(error),
             },
         }
-        if summary.status != RunStatus::Succeeded
-            && let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run)
-        {
-            summary.reason = format!("sent to {cluster}");
-        }
         summary
     }
 }
 
 impl RunBackend for StandaloneBackend {
-    fn history(&self) -> Result<RunHistory, Error> {
-        Ok(self.project.history())
+    fn history(&self) -> Result<Arc<dyn RunHistory>, Error> {
+        Ok(Arc::new(self.project.history()))
     }
 
     fn with_run<T>(
@@ -270,30 +238,28 @@ impl RunBackend for StandaloneBackend {
         Ok(live_directory::presence_of(&self.project, run)?.is_some())
     }
 
-    fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
-        Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
-    }
-
-    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error> {
-        // The index of a directory with very many runs is read only as far as needed.
-        let limit = if query.admits_ended_runs() {
-            let (limit, include_parameters) = (query.limit, query.include_parameters);
-            let unfiltered = ListRunsQuery { limit, include_parameters, ..Default::default() };
-            limit.checked_add(1).filter(|_| *query == unfiltered)
-        } else {
-            Some(1)
-        };
-        let runs = self.scan(limit, |damage| self.notices.warn(damage))?;
-        let runs = runs.into_iter().map(|(summary, presence)| self.enrich(summary, &presence));
-        page_in_memory(runs.collect(), query, filter)
-    }
-
     fn live(&self) -> Result<Vec<RunSummary>, Error> {
-        let live = live_directory::list(&self.project)?.into_iter();
-        let live = live.filter(|(run, _)| !self.is_archived(run)).filter_map(|(run, presence)| {
+        let live = self.unarchived()?.into_iter().filter_map(|(run, presence)| {
             Some(self.enrich(self.summary_from_files(&run), &presence.ok()?))
         });
         Ok(live.collect())
+    }
+
+    fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
+        let readable = self.unarchived()?.into_iter().filter(|(_, presence)| presence.is_ok());
+        Ok(readable.map(|(run, _)| self.summary_from_files(&run)).collect())
+    }
+
+    fn annotate_list(&self, runs: &mut [RunSummary], unreadable: &[UnreadableArchive]) {
+        let live = self.unreadable_live_runs().unwrap_or_default();
+        for message in unreadable.iter().map(|archive| &archive.message).chain(&live) {
+            self.notices.warn(message);
+        }
+        for run in runs.iter_mut().filter(|run| run.status != RunStatus::Succeeded) {
+            if let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run.run_id) {
+                run.reason = format!("sent to {cluster}");
+            }
+        }
     }
 
     fn start(&self, mut launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {

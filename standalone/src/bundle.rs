@@ -19,7 +19,7 @@ use dagmar_common::record::{RunRecord, display};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::steps::for_each_step;
-use dagmar_runs::{blobs, code_snapshots, index};
+use dagmar_runs::{blobs, code_snapshots};
 use dagmar_storage::credential_files::{
     SEARCHED_BYTES_MAX, has_credential_name, is_credential_text,
 };
@@ -458,7 +458,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     }
     if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
         files::sync_all(&[run_directory, history.runs_dir()])?;
-        index::append(&history, &archive.summary())?;
+        history.add_to_index(&archive.manifest)?;
     }
     Ok(())
 }

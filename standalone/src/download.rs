@@ -1,6 +1,6 @@
 //! Downloads of ended runs from a cluster or a shared store, with their output and their blobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::iter::Peekable;
 use std::path::PathBuf;
@@ -10,15 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_channel::IntoIter;
 use dagmar_api::{RunLogEntries, RunService};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::check_run_id;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
 use dagmar_common::record::{RunLogEntry, RunStatus, Submission, display};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
+use dagmar_runs::history::segment::EntryKind;
 use dagmar_runs::retry::plan::lost_results;
-use dagmar_runs::{blobs, index};
+use dagmar_runs::{RunHistory, blobs};
 use dagmar_worker::logs::segments::LogStore;
 
 use crate::exported::ExportStore;
@@ -92,7 +93,7 @@ pub fn ended_run(
         },
     )?;
     if is_new {
-        index::append(&history, &archive.summary())?;
+        history.add_to_index(&archive.manifest)?;
     }
     if let lost @ 1.. = lost.load(Ordering::Relaxed) {
         let attempts = display::format_count(lost, "attempt");
@@ -119,14 +120,36 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
     let project = &directory.project;
     project.prepare()?;
     let (history, store) = (project.history(), ExportStore::open(url, &project.catalog())?);
-    let indexed = || index::read(&history).map(|it| it.runs.into_iter().map(|run| run.run_id));
-    let existing: BTreeSet<RunId> = indexed()?.collect();
-    ArchiveMirror::new(store.shared.clone(), history.clone(), store.handle(), None)
-        .fetch_missing()?;
-    let new: Vec<RunId> = indexed()?.filter(|run| !existing.contains(run)).collect();
-    for run in &new {
-        let Some(archive) = Archive::newest(&history, run)? else { continue };
+    let (segments, mut archives, mut removals) = (store.segments(), Vec::new(), BTreeMap::new());
+    for segment in segments.list()? {
+        for entry in segments.contents(&segment)? {
+            match entry.kind {
+                EntryKind::Archive { .. } => archives.push((segment.clone(), entry)),
+                EntryKind::Removal(_) => _ = removals.insert(entry.run, entry.generation),
+                EntryKind::Output(_) | EntryKind::OutputComplete => {}
+            }
+        }
+    }
+    archives.retain(|(_, entry)| removals.get(&entry.run) < Some(&entry.generation));
+    archives.sort_by_key(|(_, entry)| match &entry.kind {
+        EntryKind::Archive { run, .. } => (entry.generation, run.summary.ended_at),
+        _ => Default::default(),
+    });
+    let mut new = Vec::new();
+    for (segment, entry) in archives {
+        // The id becomes a path.
+        let run = check_run_id(entry.run.as_str())?;
+        let newest = history.generations(&run)?.pop();
+        if newest >= Some(entry.generation) {
+            continue;
+        }
+        let archive = segments.open(&segment, &entry)?;
+        if archive.manifest.record.run_id != run {
+            return Err(Error::new(Code::Damaged, format!("the archive of {run} has another run")));
+        }
         store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
+        history.add_to_index(&archive::copy_into(&history, &archive)?)?;
+        new.extend(newest.is_none().then_some(run));
     }
     Ok(new)
 }

@@ -219,7 +219,7 @@ impl EmbeddedCluster {
             election_timeout: None,
             lost_after: None,
             history: None,
-            mirror: None,
+
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
                 .with_alerts(alert_mode),
             blobs,

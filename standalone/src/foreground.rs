@@ -128,7 +128,7 @@ impl FirstCommand {
     /// Returns false if the log of an interrupted run has no submission.
     fn apply(self, runs: &LiveRuns, run: &RunId) -> Result<bool, Error> {
         let result = match self {
-            FirstCommand::Launch(launch) => return runs.launch(&launch).map(|_| true),
+            FirstCommand::Launch(launch) => return runs.launch(&launch, None).map(|_| true),
             FirstCommand::Resume => runs.summary(run).and_then(|summary| {
                 if summary.state() != RunState::Paused {
                     return Ok(());

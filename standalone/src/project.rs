@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_coordinator::raft::store::LocalLogStore;
-use dagmar_runs::RunHistory;
+use dagmar_runs::ArchiveDirectory;
 use dagmar_runs::archive::MANIFEST_FILE;
 use dagmar_storage::{files, prerelease};
 use dagmar_submission::ProjectDir;
@@ -81,8 +81,8 @@ impl Project {
     }
 
     /// Archives and index of ended runs.
-    pub fn history(&self) -> RunHistory {
-        RunHistory::at(self.state_dir())
+    pub fn history(&self) -> ArchiveDirectory {
+        ArchiveDirectory::at(self.state_dir())
     }
 
     /// Refuses a state directory that is unsafe to use, and removes other users' access to our own.
@@ -125,7 +125,10 @@ impl Project {
         private_files::check_owner(self.state_dir())?;
         // The index comes first: it marks the directory as Dagmar's.
         let index = self.history().index_path();
-        private_files::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
+        // Closing a descriptor of an existing index would release SQLite's locks on it.
+        if !index.exists() {
+            private_files::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
+        }
         private_files::make_directory(&self.live())?;
         private_files::make_directory(&self.history().runs_dir())?;
         let ignore = self.state_dir().join(".gitignore");

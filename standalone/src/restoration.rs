@@ -11,6 +11,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::RetryPlan;
+use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::written_files::{FileWrite, WriteOrigin, WrittenFiles};
 use dagmar_runs::steps::for_each_step;
@@ -245,8 +246,9 @@ impl Overwriting<'_> {
         };
         let history = self.project.history();
         if self.unsearched.is_none() {
-            let runs = history.list()?.runs.into_iter().rev().take(SEARCHED_RUNS_MAX).rev();
-            self.unsearched = Some(runs.map(|run| run.run_id).collect());
+            let runs =
+                history.indexed()?.index.scan(&Default::default(), None, SEARCHED_RUNS_MAX)?.runs;
+            self.unsearched = Some(runs.into_iter().rev().map(|run| run.run_id).collect());
         }
         while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
             let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else { return Ok(false) };

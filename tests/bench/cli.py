@@ -4,7 +4,9 @@
     python3 tests/bench/cli.py DAGMAR [BENCHMARK…]
 """
 
+import contextlib
 import os
+import sqlite3
 import statistics
 import subprocess
 import sys
@@ -19,32 +21,14 @@ def dagmar(*argv):
     subprocess.run([DAGMAR, *argv], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
 
 
-def checksum(data):
-    """CRC-32C, as each line of the index has it."""
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc = TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
-    return crc ^ 0xFFFFFFFF
-
-
-def row(value):
-    for _ in range(8):
-        value = (value >> 1) ^ (0x82F63B78 if value & 1 else 0)
-    return value
-
-
-TABLE = [row(value) for value in range(256)]
-
-
 def ls():
     dagmar("run", "--run-id", "one", "--", "true")
-    index = ".dagmar/index"
-    with open(index, "rb") as file:
-        _, first = file.read().splitlines()[0].split(b" ", 1)
-    with open(index, "wb") as file:
-        for number in range(STEPS):
-            text = first.replace(b'"one"', b'"run-%06d"' % number)
-            file.write(b"%08x %s\n" % (checksum(text), text))
+    # Rows and empty directories are all that a list reads.
+    with contextlib.closing(sqlite3.connect(".dagmar/index")) as index, index:
+        copy = """INSERT INTO runs SELECT NULL, ?, generation, pipeline, stem, tag, partition_key, status,
+            submitted - ?, ended, data FROM runs WHERE id = 'one'"""
+        for number in range(1, STEPS):
+            index.execute(copy, (f"run-{number:06}", number))
             os.mkdir(f".dagmar/runs/run-{number:06}")
     print(f"`dagmar ls` over {STEPS} ended runs: {times('ls')} ms")
     print(f"`dagmar ls --state failed`: {times('ls', '--state', 'failed')} ms")

@@ -152,8 +152,13 @@ impl LeaseChecker {
         for command in &entry.batch.commands {
             let outcomes = match command {
                 Command::Outcomes { outcomes, .. } => outcomes,
-                Command::Cancel { run, .. } | Command::Archived { run } => {
+                Command::Cancel { run, .. } => {
                     self.stopped.insert(run.clone());
+                    continue;
+                }
+                Command::Archived { runs } => {
+                    let ids = runs.iter().filter_map(|run| self.run_ids.get(run));
+                    self.stopped.extend(ids.cloned());
                     continue;
                 }
                 _ => continue,

@@ -143,7 +143,7 @@ fn daemon_files_are_synced_before_they_are_renamed() {
     let _worker = start(&["worker", "--data", "w", "--join", address], "worker.calls");
     let output = project.dagmar(&["run", "--run-id", "r", "--on", address]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_until("the run is archived", || project.path("c/runs/r/0").exists().then_some(()));
+    wait_until("the run is archived", || project.contains("c/history", "manifest").then_some(()));
     let mut renamed = Vec::new();
     for trace_file in ["coordinator.calls", "worker.calls"] {
         let mut disk = DiskModel::default();
@@ -164,8 +164,11 @@ fn daemon_files_are_synced_before_they_are_renamed() {
             assert_eq!(disk.unsynced(&durable.display().to_string()), [""; 0]);
         }
     }
-    for name in ["c/token", "c/runs/r/0", "w/worker"] {
-        assert!(renamed.iter().any(|entry| entry == name), "{name} is not among {renamed:?}");
+    for name in ["c/token", "c/history/", "w/worker"] {
+        assert!(
+            renamed.iter().any(|entry| entry.starts_with(name)),
+            "{name} is not among {renamed:?}"
+        );
     }
 }
 

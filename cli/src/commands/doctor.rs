@@ -10,7 +10,6 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunState;
 use dagmar_common::record::display::{format_bytes, format_count};
-use dagmar_runs::Retention as _;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -94,7 +93,7 @@ fn directory(session: &Session) -> Check {
 }
 
 fn runs(session: &Session) -> Check {
-    let damage = session.directory.unreadable_runs()?;
+    let damage = dagmar_runs::gc::unreadable_runs(&session.directory)?;
     if let Some(first) = damage.first() {
         let count = format_count(damage.len() as u64, "run");
         return Err(Error::new(Code::Damaged, format!("{count} cannot be read"))

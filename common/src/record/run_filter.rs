@@ -69,14 +69,6 @@ impl ListRunsQuery {
         texts.iter().any(|text| text.to_lowercase().contains(&search))
     }
 
-    /// The declared types are unknown here, so `7` matches both the number and the string.
-    pub fn matches_parameters(&self, values: &[(Arc<str>, Value)]) -> bool {
-        self.parameters.iter().all(|(name, text)| {
-            let mut named = values.iter().filter(|(other, _)| **other == **name);
-            named.any(|(_, value)| value.unquoted() == *text || *value == Value::infer(text))
-        })
-    }
-
     /// Whether a run with this status can match.
     pub fn admits(&self, status: RunStatus) -> bool {
         (self.statuses.is_empty() || self.statuses.contains(&status))

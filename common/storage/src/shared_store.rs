@@ -459,6 +459,16 @@ impl SharedStore {
 
     /// Lists the files in a directory that sort after `name`, in order.
     pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
+        let files = self.list_with_sizes(directory, name).await?;
+        Ok(files.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// Like [`list_after`](Self::list_after), with the size of each file.
+    pub async fn list_with_sizes(
+        &self,
+        directory: &str,
+        name: &str,
+    ) -> Result<Vec<(String, u64)>, Error> {
         let directory = self.file_key(directory);
         let offset = (!name.is_empty()).then(|| directory.clone().join(name));
         let mut listing = match &offset {
@@ -467,14 +477,15 @@ impl SharedStore {
         };
         let mut names = Vec::new();
         while let Some(file) = listing.next().await {
-            let file = file.map_err(|error| self.error("reading", &error))?.location;
+            let file = file.map_err(|error| self.error("reading", &error))?;
+            let (file, size) = (file.location, file.size);
             // Servers that imitate Azure ignore the offset.
             if offset.as_ref().is_some_and(|offset| file <= *offset) {
                 continue;
             }
             let parts = file.prefix_match(&directory).into_iter().flatten();
             let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
-            names.push(parts.join("/"));
+            names.push((parts.join("/"), size));
         }
         names.sort();
         Ok(names)
@@ -494,6 +505,28 @@ impl SharedStore {
         match async { self.store.get(&self.file_key(name)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(StoreError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.error("reading", &error)),
+        }
+    }
+
+    pub async fn get_range_if_exists(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let length = range.end - range.start;
+        if length == 0 {
+            return Ok(Some(Vec::new()));
+        }
+        match self.store.get_range(&self.file_key(name), range).await {
+            Ok(bytes) if bytes.len() as u64 == length => Ok(Some(bytes.into())),
+            Ok(_) => Err(Error::new(
+                Code::Unreachable,
+                format!("{} returned only a part of {name}", self.url),
+            )),
+            Err(error @ StoreError::NotFound { .. }) if !errors::is_missing_bucket(&error) => {
+                Ok(None)
+            }
             Err(error) => Err(self.error("reading", &error)),
         }
     }

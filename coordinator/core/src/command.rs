@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::ids::{
-    ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
-    WorkerId,
+    ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
+    Session, Term, WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
-use dagmar_common::record::ApprovalDecision;
+use dagmar_common::record::{ApprovalDecision, RunStatus};
 use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 
@@ -95,9 +95,10 @@ pub enum Command {
         incarnation: Incarnation,
         returned: Vec<ReturnedLease>,
     },
-    /// The run's record is durable elsewhere, so the run leaves the state.
+    /// The history has changed, and has the archives of these runs, which leave the state. The reply
+    /// has the new [`HistoryPosition`].
     Archived {
-        run: RunId,
+        runs: Vec<RunNo>,
     },
     /// While on, the worker gets no new leases and returns those that have not started.
     Drain {
@@ -172,6 +173,19 @@ pub struct SubmitRun {
     pub parameters: Payload,
     /// An encoded [`RunContext`](dagmar_common::context::RunContext).
     pub context: Vec<u8>,
+    pub history: HistoryLookup,
+}
+
+/// What the proposer of a submission found in the history of finished runs under the requested id.
+/// The default suits a state that has forgotten no run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct HistoryLookup {
+    /// The proposer's index had every run that was archived up to here.
+    pub position: HistoryPosition,
+    /// The status and the submission time of the run with this id.
+    pub run: Option<(RunStatus, WallTime)>,
+    /// The highest `N` among the runs named `ID-N`, or 0.
+    pub last_suffix: u64,
 }
 
 /// A run that imports steps of an archived one: the next generation of a failed run, or a new run
@@ -268,11 +282,11 @@ impl Command {
                 Command::Continue
                 | Command::TestOnly
                 | Command::WorkerSuspended { .. }
-                | Command::Archived { .. }
                 | Command::AlertDone { .. }
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
+                Command::Archived { runs } => runs.len() * size_of::<RunNo>(),
                 Command::RevokeMember { member, .. } => member.len(),
                 Command::SetPool { name, .. } => name.len(),
                 Command::Pipeline { name, change } => name.len() + change.encoded_size(),

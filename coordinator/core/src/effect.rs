@@ -46,7 +46,7 @@ pub enum Reply {
         number: RunNo,
     },
     Refused(Refusal),
-    /// The number of a pipeline's version, or the id of a backfill.
+    /// The number of a pipeline's version, the id of a backfill, or the position of the history.
     Created(u64),
 }
 
@@ -85,6 +85,9 @@ pub enum Refusal {
     /// Some replica has an older version, which does not know the command.
     UnsupportedByReplicas,
     Pipeline(PipelineRefusal),
+    /// The [`HistoryLookup`](crate::command::HistoryLookup) of a submission is too old to show that
+    /// its id is free.
+    StaleHistory,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,7 +14,8 @@ pub mod ruleset;
 mod state;
 pub mod stored;
 
-pub use state::{ArchivedRunSummary, State};
+pub use state::State;
+pub use state::archived::ArchivedRunSummary;
 
 #[cfg(test)]
 mod tests;

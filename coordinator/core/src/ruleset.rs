@@ -147,6 +147,8 @@ constants! {
     /// Whether the leader has a notifier for all runs. Without one, they need no alerts for it.
     33 alerts_operator: bool = false, baseline false;
     34 idempotency_keys: u32 = limits::IDEMPOTENCY_KEYS_MAX, baseline 10_000;
+    35 request_dedup_count: u32 = limits::REQUEST_DEDUP_MAX, baseline 200_000;
+    36 archived_summaries: u32 = limits::ARCHIVED_SUMMARIES_MAX, baseline 10_000;
 }
 
 impl Ruleset {

@@ -360,9 +360,9 @@ impl<T, L> Member<T, L> {
         self.state.freeze()
     }
 
-    /// Like [`freeze`](Self::freeze), for one run.
-    pub fn clone_run(&mut self, run: &RunId) -> State {
-        self.state.clone_run(run)
+    /// Like [`freeze`](Self::freeze), for some runs.
+    pub fn clone_runs(&mut self, runs: &[RunId]) -> State {
+        self.state.clone_runs(runs)
     }
 
     /// Replaces the state by an equal one, as read back at a restart; for simulators.

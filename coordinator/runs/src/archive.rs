@@ -1,8 +1,9 @@
-//! The archive of an ended run: written to a staging directory, synced, verified, then renamed into
-//! place.
+//! The archive of an ended run: a manifest, the graph, and the run log in segments.
+//!
+//! In a project it is a directory, which is staged, synced, verified, then renamed into place. On a
+//! cluster the same files are packed into a history segment.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,16 +18,21 @@ use dagmar_common::record::archive_format::{
     ArchiveDecodeError, ArchiveManifest, SegmentInfo, SegmentWriter, open_manifest, read_segment,
     seal_manifest, verify_segment,
 };
-use dagmar_common::record::{FrameFolder, RunLogEntry, RunSummary};
+use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary};
 use dagmar_common::step_metrics::ReadAttemptLog;
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::{files, prerelease};
 
-use super::{RunHistory, deletion_hint};
+use crate::history::RunHistory;
+use crate::history::directory::{ArchiveDirectory, deletion_hint};
+use crate::history::segment::{PackedArchive, PutFile, decode_error};
 use crate::logs::{LogReader, read_attempt};
 
 /// The directory of the log segments in an archive.
 const LOGS_DIR: &str = "logs";
+
+const SEGMENTS_DIR: &str = "segments";
+const GRAPH_FILE: &str = "graph";
 
 const GRAPH_VERSION: u16 = 1;
 /// The name of the manifest in the directory of a generation.
@@ -48,12 +54,31 @@ pub struct ArchiveExtras<'a> {
 /// An existing archive is kept: an earlier owner wrote it and died before removing the live
 /// directory.
 pub fn write(
-    history: &RunHistory,
+    history: &ArchiveDirectory,
     run_log: RunLog,
     extras: ArchiveExtras<'_>,
 ) -> Result<ArchiveManifest, Error> {
-    let generation = run_log.record.generation;
-    let run_directory = history.run_directory(&run_log.record.run_id)?;
+    let RunLog { record, graph, entries } = run_log;
+    install(history, &record.run_id.clone(), record.generation, |staging, put| {
+        let logs =
+            extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
+        encode(record, &graph, entries, (extras.pipeline, logs), put)
+    })
+}
+
+/// Copies an archive into a directory, with the same guarantees as [`write`].
+pub fn copy_into(history: &ArchiveDirectory, archive: &Archive) -> Result<ArchiveManifest, Error> {
+    let record = &archive.manifest.record;
+    install(history, &record.run_id, record.generation, |_, put| archive.copy_files(put))
+}
+
+fn install(
+    history: &ArchiveDirectory,
+    run: &RunId,
+    generation: u32,
+    fill: impl FnOnce(&Path, &mut PutFile<'_>) -> Result<ArchiveManifest, Error>,
+) -> Result<ArchiveManifest, Error> {
+    let run_directory = history.run_directory(run)?;
     let target = run_directory.join(generation.to_string());
     if target.exists() {
         match Archive::open_verified(&target).map(|archive| archive.manifest) {
@@ -67,26 +92,21 @@ pub fn write(
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
     }
-    let segments = staging.join("segments");
-    files::create_dir_all(&segments)?;
-
-    let graph = envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, &run_log.graph);
-    files::write_new(&staging.join("graph"), &graph)?;
-    let names = write_segments(&segments, run_log.entries)?;
-    let logs =
-        extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
-    let manifest = ArchiveManifest {
-        record: run_log.record,
-        pipeline: extras.pipeline.to_owned(),
-        segments: names,
-        logs,
-        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
-    let sealed = seal_manifest(&manifest);
-    files::write_new(&staging.join(MANIFEST_FILE), &sealed)?;
-    let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
-    let mut written: Vec<PathBuf> = names.collect();
-    written.extend([staging.join("graph"), staging.join(MANIFEST_FILE), segments, staging.clone()]);
+    files::create_dir_all(&staging.join(SEGMENTS_DIR))?;
+    let mut written = vec![staging.join(SEGMENTS_DIR), staging.clone()];
+    let manifest = fill(&staging, &mut |name, bytes| {
+        let path = staging.join(name);
+        if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
+            files::create_dir_all(parent)?;
+            written.push(parent.to_owned());
+        }
+        // Segments are named by their hash, so an existing file has the same content.
+        if !path.exists() {
+            files::write_new(&path, bytes)?;
+            written.push(path);
+        }
+        Ok(())
+    })?;
     files::sync_all(&written)?;
 
     Archive::open_verified(&staging)?;
@@ -103,17 +123,35 @@ fn move_damaged(target: &Path) -> Result<(), Error> {
     renamed.map_err(|error| Error::storage("rename", target, &error))
 }
 
+/// Produces the files of an archive. `pipeline` and `logs` go into the manifest.
+pub fn encode(
+    record: RunRecord,
+    graph: &[u8],
+    entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
+    (pipeline, logs): (&str, Vec<String>),
+    put: &mut PutFile<'_>,
+) -> Result<ArchiveManifest, Error> {
+    let segments = write_segments(entries, put)?;
+    put(GRAPH_FILE, &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph))?;
+    let (pipeline, binary_version) = (pipeline.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+    let manifest = ArchiveManifest { record, pipeline, segments, logs, binary_version };
+    put(MANIFEST_FILE, &seal_manifest(&manifest)).map(|()| manifest)
+}
+
+fn segment_file(segment: &SegmentInfo) -> String {
+    format!("{SEGMENTS_DIR}/{}", segment.digest)
+}
+
 /// Writes entries as segments, equal frames folded into one; holds one segment in memory.
-fn write_segments(dir: &Path, entries: RunLogEntries) -> Result<Vec<SegmentInfo>, Error> {
+fn write_segments(
+    entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
+    put: &mut PutFile<'_>,
+) -> Result<Vec<SegmentInfo>, Error> {
     let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
     let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
     let mut write_segment = |full: Option<(SegmentInfo, Vec<u8>)>| -> Result<(), Error> {
         let Some((name, bytes)) = full else { return Ok(()) };
-        let path = dir.join(name.digest.to_string());
-        // Segments are named by their hash, so an existing file has the same content.
-        if !path.exists() {
-            files::write_new(&path, &bytes)?;
-        }
+        put(&segment_file(&name), &bytes)?;
         names.push(name);
         if names.len() > ARCHIVE_SEGMENTS_MAX {
             let limit = ARCHIVE_SEGMENTS_MAX;
@@ -166,75 +204,83 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// The generations of a run that are archived in its directory, in order.
-fn generations(run_directory: &Path) -> Result<Vec<u32>, Error> {
-    let entries = match fs::read_dir(run_directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Error::storage("read", run_directory, &error)),
-    };
-    let names = entries.flatten().map(|entry| entry.file_name());
-    let mut numbers: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
-    numbers.sort_unstable();
-    Ok(numbers)
-}
-
 /// A readable archive. Every byte is verified before use.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Archive {
-    dir: PathBuf,
     pub manifest: ArchiveManifest,
-    /// The contents of an archive that exists only in memory.
-    draft: Option<Arc<Draft>>,
+    contents: Contents,
+    /// Has the earlier generations.
+    history: Option<Arc<dyn RunHistory>>,
 }
 
-#[derive(Debug)]
-struct Draft {
-    graph: Bytes,
-    entries: Vec<RunLogEntry>,
+#[derive(Clone)]
+enum Contents {
+    Stored(ArchiveFiles),
+    Draft { graph: Bytes, entries: Arc<[RunLogEntry]> },
+}
+
+#[derive(Clone)]
+enum ArchiveFiles {
+    Directory(PathBuf),
+    Packed(Arc<PackedArchive>),
+}
+
+impl ArchiveFiles {
+    fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
+        match self {
+            ArchiveFiles::Directory(dir) => {
+                let path = dir.join(name);
+                fs::read(&path).map_err(|error| Error::storage("read", &path, &error))
+            }
+            ArchiveFiles::Packed(packed) => packed.read(name),
+        }
+    }
+
+    fn decode<T>(
+        &self,
+        name: &str,
+        decode: impl FnOnce(&[u8]) -> Result<T, ArchiveDecodeError>,
+    ) -> Result<T, Error> {
+        decode(&self.read(name)?).map_err(|error| match self {
+            ArchiveFiles::Directory(dir) => damaged(&dir.join(name), &error),
+            ArchiveFiles::Packed(packed) => decode_error(&packed.name, &error),
+        })
+    }
 }
 
 impl Archive {
     /// An in-memory archive of a run as it is now. Retry plans treat unfinished steps as cancelled.
-    pub fn draft(history: &RunHistory, run_log: RunLog) -> Result<Archive, Error> {
+    pub fn draft(history: Arc<dyn RunHistory>, run_log: RunLog) -> Result<Archive, Error> {
         let (mut folder, mut entries) = (FrameFolder::default(), Vec::new());
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
         }
         folder.finish(&mut entries);
         let record = run_log.record;
-        let dir =
-            history.runs_dir().join(record.run_id.as_str()).join(record.generation.to_string());
         let (pipeline, segments, logs, binary_version) = Default::default();
         let manifest = ArchiveManifest { record, pipeline, segments, logs, binary_version };
-        let draft = Some(Arc::new(Draft { graph: run_log.graph, entries }));
-        Ok(Archive { dir, manifest, draft })
+        let contents = Contents::Draft { graph: run_log.graph, entries: entries.into() };
+        Ok(Archive { manifest, contents, history: Some(history) })
     }
 
     /// Opens the newest generation of a run; None if the run has no archive.
-    pub fn newest(history: &RunHistory, run: &RunId) -> Result<Option<Archive>, Error> {
-        let run_directory = history.run_directory(run)?;
-        match generations(&run_directory)?.last() {
-            Some(newest) => Archive::open_at(run_directory.join(newest.to_string())).map(Some),
-            None => Ok(None),
-        }
+    pub fn newest(history: &dyn RunHistory, run: &RunId) -> Result<Option<Archive>, Error> {
+        history.generations(run)?.pop().map(|newest| history.open(run, newest)).transpose()
     }
 
     /// Opens all generations of a run, newest first.
-    pub fn all_generations(history: &RunHistory, run: &RunId) -> Result<Vec<Archive>, Error> {
-        let Some(newest) = Archive::newest(history, run)? else { return Ok(Vec::new()) };
-        let earlier = newest.earlier_generations()?;
-        Ok([vec![newest], earlier].concat())
+    pub fn all_generations(history: &dyn RunHistory, run: &RunId) -> Result<Vec<Archive>, Error> {
+        history.generations(run)?.into_iter().rev().map(|it| history.open(run, it)).collect()
     }
 
     /// Opens the earlier generations of the run, newest first.
     pub fn earlier_generations(&self) -> Result<Vec<Archive>, Error> {
-        let Some(run_directory) = self.dir.parent() else { return Ok(Vec::new()) };
-        let earlier = generations(run_directory)?.into_iter().rev();
-        let earlier = earlier.filter(|generation| *generation < self.manifest.record.generation);
-        earlier
-            .map(|generation| Archive::open_at(run_directory.join(generation.to_string())))
-            .collect()
+        let (Some(history), record) = (&self.history, &self.manifest.record) else {
+            return Ok(Vec::new());
+        };
+        let generations = history.generations(&record.run_id)?.into_iter().rev();
+        let earlier = generations.filter(|generation| *generation < record.generation);
+        earlier.map(|generation| history.open(&record.run_id, generation)).collect()
     }
 
     /// Opens an archive that was copied to `dir`, every byte verified.
@@ -243,15 +289,48 @@ impl Archive {
         archive.verify().map(|()| archive)
     }
 
-    fn open_at(dir: PathBuf) -> Result<Archive, Error> {
-        let path = dir.join(MANIFEST_FILE);
-        let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
-        let manifest = open_manifest(&bytes).map_err(|error| damaged(&path, &error))?;
-        Ok(Archive { dir, manifest, draft: None })
+    pub(crate) fn open_at(dir: PathBuf) -> Result<Archive, Error> {
+        Archive::open(ArchiveFiles::Directory(dir))
     }
 
+    pub fn packed(files: PackedArchive) -> Result<Archive, Error> {
+        Archive::open(ArchiveFiles::Packed(Arc::new(files)))
+    }
+
+    fn open(files: ArchiveFiles) -> Result<Archive, Error> {
+        let manifest = files.decode(MANIFEST_FILE, open_manifest)?;
+        Ok(Archive { manifest, contents: Contents::Stored(files), history: None })
+    }
+
+    pub fn in_history(self, history: Arc<dyn RunHistory>) -> Archive {
+        Archive { history: Some(history), ..self }
+    }
+
+    /// The directory of the log segments. The path is empty unless the archive is a directory.
     pub fn logs(&self) -> PathBuf {
-        self.dir.join(LOGS_DIR)
+        match &self.contents {
+            Contents::Stored(ArchiveFiles::Directory(dir)) => dir.join(LOGS_DIR),
+            _ => PathBuf::new(),
+        }
+    }
+
+    /// Passes on every file, unverified, and returns the manifest.
+    pub fn copy_files(&self, put: &mut PutFile<'_>) -> Result<ArchiveManifest, Error> {
+        let Contents::Stored(files) = &self.contents else {
+            return Err(Error::new(Code::Internal, "a draft of an archive has no files"));
+        };
+        let ArchiveManifest { segments, logs, record, .. } = &self.manifest;
+        // The names become paths, and anybody may have written the manifest.
+        if logs.iter().any(|name| Path::new(name).file_name() != Some(name.as_ref())) {
+            let message = format!("the archive of {} has an invalid file name", record.run_id);
+            return Err(Error::new(Code::Damaged, message));
+        }
+        let logs = logs.iter().map(|name| format!("{LOGS_DIR}/{name}"));
+        let rest = [GRAPH_FILE, MANIFEST_FILE].map(str::to_owned);
+        for name in logs.chain(segments.iter().map(segment_file)).chain(rest) {
+            put(&name, &files.read(&name)?)?;
+        }
+        Ok(self.manifest.clone())
     }
 
     pub fn summary(&self) -> RunSummary {
@@ -279,33 +358,37 @@ impl Archive {
     }
 
     pub fn graph(&self) -> Result<Bytes, Error> {
-        if let Some(draft) = &self.draft {
-            return Ok(draft.graph.clone());
-        }
-        let path = self.dir.join("graph");
-        let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
-        let opened = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, &bytes);
-        let (_, graph) = opened.map_err(|error| damaged(&path, &error.into()))?;
-        let actual = Graph::hash(graph);
-        let expected = self.manifest.record.graph;
-        if actual != expected {
-            return Err(damaged(
-                &path,
-                &ArchiveDecodeError::DigestMismatch { expected, found: actual },
-            ));
-        }
-        Ok(Bytes::copy_from_slice(graph))
+        let files = match &self.contents {
+            Contents::Stored(files) => files,
+            Contents::Draft { graph, .. } => return Ok(graph.clone()),
+        };
+        files.decode(GRAPH_FILE, |bytes| {
+            let (_, graph) = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, bytes)?;
+            let (expected, found) = (self.manifest.record.graph, Graph::hash(graph));
+            if found != expected {
+                return Err(ArchiveDecodeError::DigestMismatch { expected, found });
+            }
+            Ok(Bytes::copy_from_slice(graph))
+        })
     }
 
     /// Streams all entries; holds one segment in memory.
     pub fn entries(&self) -> RunLogEntries {
-        if let Some(draft) = self.draft.clone() {
-            return Box::new((0..draft.entries.len()).map(move |at| Ok(draft.entries[at].clone())));
-        }
-        let (archive, names) = (self.clone(), self.manifest.segments.clone());
-        Box::new(names.into_iter().flat_map(move |name| match archive.segment(&name) {
-            Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),
-            Err(error) => vec![Err(error)],
+        let files = match self.contents.clone() {
+            Contents::Stored(files) => files,
+            Contents::Draft { entries, .. } => {
+                return Box::new((0..entries.len()).map(move |at| Ok(entries[at].clone())));
+            }
+        };
+        Box::new(self.manifest.segments.clone().into_iter().flat_map(move |segment| {
+            let mut entries = Vec::new();
+            let read = files.decode(&segment_file(&segment), |bytes| {
+                read_segment(&segment, bytes, &mut |entry| {
+                    entries.push(Ok(entry));
+                    Ok(())
+                })
+            });
+            read.map_or_else(|error| vec![Err(error)], |()| entries)
         }))
     }
 
@@ -317,35 +400,15 @@ impl Archive {
         })
     }
 
-    fn segment(&self, name: &SegmentInfo) -> Result<Vec<RunLogEntry>, Error> {
-        let (path, bytes) = self.segment_bytes(name)?;
-        let mut entries = Vec::new();
-        let read = read_segment(name, &bytes, &mut |entry| {
-            entries.push(entry);
-            Ok::<(), ArchiveDecodeError>(())
-        });
-        read.map_err(|error| damaged(&path, &error))?;
-        Ok(entries)
-    }
-
-    fn segment_bytes(&self, name: &SegmentInfo) -> Result<(PathBuf, Vec<u8>), Error> {
-        let path = self.dir.join("segments").join(name.digest.to_string());
-        match fs::read(&path) {
-            Ok(bytes) => Ok((path, bytes)),
-            Err(error) => Err(Error::storage("read", &path, &error)),
-        }
-    }
-
     pub fn verify_segments(&self) -> Result<(), Error> {
-        for name in &self.manifest.segments {
-            let (path, bytes) = self.segment_bytes(name)?;
-            verify_segment(name, &bytes).map_err(|error| damaged(&path, &error))?;
-        }
-        Ok(())
+        let Contents::Stored(files) = &self.contents else { return Ok(()) };
+        self.manifest.segments.iter().try_for_each(|segment| {
+            files.decode(&segment_file(segment), |bytes| verify_segment(segment, bytes))
+        })
     }
 
-    /// Verifies every file of the archive.
-    pub fn verify(&self) -> Result<(), Error> {
+    /// Verifies every file of a directory.
+    fn verify(&self) -> Result<(), Error> {
         self.graph()?;
         self.verify_segments()?;
         match self.manifest.logs.iter().find(|name| !self.logs().join(name).is_file()) {
@@ -359,32 +422,21 @@ impl Archive {
 }
 
 fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
-    let code = match error {
-        ArchiveDecodeError::Envelope(envelope::EnvelopeError::UnsupportedVersion { .. }) => {
-            Code::Newer
-        }
-        ArchiveDecodeError::Envelope(envelope::EnvelopeError::Prerelease) => {
-            return prerelease::error("the archived run").at(path.display().to_string());
-        }
-        _ => Code::Damaged,
-    };
-    let error = Error::new(code, format!("{} {error}", path.display()));
+    if *error == ArchiveDecodeError::Envelope(envelope::EnvelopeError::Prerelease) {
+        return prerelease::error("the archived run").at(path.display().to_string());
+    }
+    let error = decode_error(&path.display().to_string(), error);
     // The run's directory is the parent of the generation's.
     let is_generation = |ancestor: &&Path| {
         ancestor.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some()
     };
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
-    match (code, run_directory) {
-        (Code::Newer, _) => error
-            .with_detail(
-                "the archive was written by a newer version of dagmar and was left unchanged",
-            )
-            .with_help("use the version that wrote it, or a newer one"),
-        (_, Some(run_directory)) => error
+    match run_directory.filter(|_| error.code == Code::Damaged) {
+        Some(run_directory) => error
             .with_detail("this run is ignored; other runs are not affected")
             .with_help(format!("restore {} from a backup", run_directory.display()))
             .with_help(deletion_hint(run_directory)),
-        (_, None) => error,
+        None => error,
     }
 }
 

@@ -1,6 +1,7 @@
 //! What differs between the runs of a cluster and those of a directory.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
@@ -10,7 +11,6 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
-use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
@@ -18,16 +18,16 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::archive::Archive;
-use crate::paging::ParameterFilter;
+use crate::history::UnreadableArchive;
 use crate::{Retention, RunHistory, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
 pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// The archives of ended runs.
-    fn history(&self) -> Result<RunHistory, Error>;
+    fn history(&self) -> Result<Arc<dyn RunHistory>, Error>;
 
     /// The history for listings, which may be incomplete while a shared store is unreachable.
-    fn available_history(&self) -> Result<RunHistory, Error> {
+    fn available_history(&self) -> Result<Arc<dyn RunHistory>, Error> {
         self.history()
     }
 
@@ -44,14 +44,17 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
 
     fn contains(&self, run: &RunId) -> Result<bool, Error>;
 
-    /// All runs, oldest first. The summary of a live run may have only its name and start time.
-    fn summaries(&self) -> Result<Vec<RunSummary>, Error>;
-
-    /// One page of runs, without their parameters.
-    fn list(&self, query: &ListRunsQuery, filter: ParameterFilter<'_>) -> Result<RunPage, Error>;
-
     /// The runs that have not been archived, in any order.
     fn live(&self) -> Result<Vec<RunSummary>, Error>;
+
+    /// Like [`live`](Self::live), without asking other processes: a summary may have only the name
+    /// and the start time.
+    fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
+        self.live()
+    }
+
+    /// Adds what only the backend knows to a page of runs, and reports what the list lacks.
+    fn annotate_list(&self, _runs: &mut [RunSummary], _unreadable: &[UnreadableArchive]) {}
 
     /// When each of these live runs becomes late, if ever. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {

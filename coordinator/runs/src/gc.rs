@@ -14,7 +14,8 @@ use dagmar_storage::REUPLOAD_AFTER;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
-use crate::{RunBackend, RunHistory, blobs};
+use crate::history::{IndexedHistory, UnreadableArchive};
+use crate::{RunBackend, blobs};
 
 /// Blobs that are deleted at a time, while submissions wait.
 pub(crate) const BATCH_BLOBS: usize = 128;
@@ -30,12 +31,9 @@ pub(crate) fn collect(
     let now = clock::wall();
     // A submission that has used its blobs before now must be among the runs.
     backend.block_submissions(&mut |_| Ok(()))?;
-    let runs = backend.all_runs()?;
-    if let Some(damage) = backend.unreadable_runs()?.into_iter().next() {
-        return Err(Error::new(Code::Damaged, "nothing was removed: a run cannot be read")
-            .with_detail(damage)
-            .with_detail("its files would appear to be unreferenced")
-            .with_help("dagmar ls --all    lists the runs that cannot be read"));
+    let runs = backend.live_outlines()?;
+    if let Some(damage) = unreadable_runs(backend)?.into_iter().next() {
+        return Err(unreadable_error(damage));
     }
     // A live run references a blob only after the step that stored it has ended. A step that reuses
     // a pack of another run renews it, like a blob that it stores again.
@@ -52,12 +50,7 @@ pub(crate) fn collect(
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| used.candidates().for_each(|blob| _ = garbage.remove(&blob));
         let mut references = References::new(backend, &mut mark);
-        for run in &runs {
-            backend
-                .checkpoints_of(&run.run_id)?
-                .into_iter()
-                .try_for_each(|it| references.tree(it))?;
-        }
+        backend.all_checkpoints()?.into_iter().try_for_each(|it| references.tree(it))?;
     }
     let garbage = Vec::from_iter(garbage);
     let mut sizes = backend.blob_sizes(&garbage)?;
@@ -70,6 +63,19 @@ pub(crate) fn collect(
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
         added_grace_period: Some(duration(extra_grace)),
     })
+}
+
+/// Describes the runs that exist but are not listed because they cannot be read.
+pub fn unreadable_runs(backend: &impl RunBackend) -> Result<Vec<String>, Error> {
+    let archives = backend.history()?.indexed()?.unreadable.into_iter().map(|it| it.message);
+    Ok(archives.chain(backend.unreadable_live_runs()?).collect())
+}
+
+fn unreadable_error(damage: String) -> Error {
+    Error::new(Code::Damaged, "nothing was removed: a run cannot be read")
+        .with_detail(damage)
+        .with_detail("its files would appear to be unreferenced")
+        .with_help("dagmar ls --all    lists the runs that cannot be read")
 }
 
 /// Deletes the garbage that has not been used since `cutoff`, and returns it. A submission that
@@ -95,7 +101,18 @@ pub fn unreferenced(
     candidates: HashSet<Digest>,
     removed: &BTreeSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
-    let (history, candidates) = (&backend.history()?, RefCell::new(candidates));
+    if candidates.is_empty() {
+        return Ok(candidates);
+    }
+    // Live runs first, so that one that ends in between is found twice rather than missed.
+    let live = backend.live_outlines()?;
+    let (history, candidates) = (backend.history()?, RefCell::new(candidates));
+    let IndexedHistory { index, unreadable } = history.indexed()?;
+    let is_removed =
+        |it: &UnreadableArchive| it.run.as_ref().is_some_and(|it| removed.contains(it));
+    if let Some(archive) = unreadable.into_iter().find(|it| !is_removed(it)) {
+        return Err(unreadable_error(archive.message));
+    }
     let mut mark = |used: BlobUse| {
         used.candidates().for_each(|blob| _ = candidates.borrow_mut().remove(&blob));
     };
@@ -105,37 +122,34 @@ pub fn unreferenced(
     let keep = |blobs: HashSet<Digest>| {
         blobs.iter().for_each(|blob| _ = candidates.borrow_mut().remove(blob));
     };
-    for run in backend.all_runs()?.iter().filter(|run| !removed.contains(&run.run_id)) {
+    let live = live.into_iter().map(|run| (Ok(run.run_id), true));
+    for (run, is_live) in live.chain(index.all_ids().map(|run| (run, false))) {
+        let run = run?;
         if candidates.borrow().is_empty() {
             return Ok(HashSet::new());
         }
-        let followed = follow_generations(backend, history, &run.run_id, &mut references);
+        if removed.contains(&run) {
+            continue;
+        }
+        let mut follow = || {
+            if is_live {
+                let current = backend.with_run(&run, |access| access.run_log(&run))?;
+                return blobs::follow_run(&mut references, current);
+            }
+            let archives = Archive::all_generations(&*history, &run)?;
+            archives.iter().try_for_each(|it| blobs::follow_run(&mut references, it.run_log()?))
+        };
         // A run that another process has removed in the meantime needs nothing.
-        if followed.is_err() && backend.all_runs()?.iter().any(|it| it.run_id == run.run_id) {
-            followed?;
+        if let Err(error) = follow()
+            && backend.contains(&run)?
+        {
+            return Err(error);
         }
         keep(references.take_hash_only());
     }
     backend.follow_roots(removed, &mut references)?;
     keep(references.take_hash_only());
     Ok(candidates.take())
-}
-
-fn follow_generations(
-    backend: &impl RunBackend,
-    history: &RunHistory,
-    run: &RunId,
-    references: &mut References<'_>,
-) -> Result<(), Error> {
-    let current = backend.with_run(run, |access| access.run_log(run))?;
-    let generation = current.record.generation;
-    blobs::follow_run(references, current)?;
-    for archive in Archive::all_generations(history, run)? {
-        if archive.manifest.record.generation != generation {
-            blobs::follow_run(references, archive.run_log()?)?;
-        }
-    }
-    Ok(())
 }
 
 /// When the oldest run that has not ended was submitted.

@@ -1,67 +1,46 @@
-//! Lists of runs with their initial parameters, which the index does not have.
+//! Lists of runs, with their initial parameters.
 
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
-use dagmar_common::record::display::describe_references;
+use dagmar_common::parameter;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::value::Value;
-use dagmar_common::{large_value, parameter};
 
-use crate::archive::Archive;
-use crate::{RunBackend, RunHistory};
+use crate::history::parameters::{ParameterFilter, ParameterHashes, for_display};
+use crate::{RunBackend, RunHistory, paging};
 
 const PARAMETERS_MAX: usize = 20;
-const VALUE_CHARS_MAX: usize = 200;
 
 pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<RunPage, Error> {
-    if query.parameters.is_empty() && !query.include_parameters {
-        return backend.list(query, &|_| true);
-    }
+    // Live runs first, so that a run that ends in between is found twice instead of missed.
+    let live = backend.live()?;
     let history = backend.available_history()?;
-    let read = |run: &RunSummary| parameters(backend, &history, run);
-    // A filter can also name a value as a list displays it, such as a file by its name.
-    let matches = |run: &RunSummary| {
-        let mut values = read(run);
-        let displayed = values.iter().map(|(name, value)| (name.clone(), for_display(value)));
-        values.extend(displayed.collect::<Vec<_>>());
-        query.matches_parameters(&values)
-    };
-    let mut page = backend.list(query, &matches)?;
+    let indexed = history.indexed()?;
+    let read = |run: &RunSummary| parameters(backend, &*history, run);
+    let filter = ParameterFilter::new(&query.parameters);
+    let has_parameters = |run: &RunSummary| filter.matches(&ParameterHashes::of(&read(run)));
+    let mut page = paging::page(live, &indexed.index, query, has_parameters)?;
     for run in page.runs.iter().filter(|_| query.include_parameters) {
-        let values = read(run).into_iter().take(PARAMETERS_MAX);
-        let values = values.map(|(name, value)| (name, for_display(&value)));
+        let values = read(run).into_iter().filter(|(name, _)| !parameter::is_hidden(name));
+        let values = values.take(PARAMETERS_MAX).map(|(name, value)| (name, for_display(&value)));
         page.parameters.insert(run.run_id.clone(), values.collect());
     }
+    backend.annotate_list(&mut page.runs, &indexed.unreadable);
     Ok(page)
 }
 
 /// A run that cannot be read has none: it must not keep the others from being listed.
 fn parameters(
     backend: &impl RunBackend,
-    history: &RunHistory,
+    history: &dyn RunHistory,
     run: &RunSummary,
 ) -> Vec<(Arc<str>, Value)> {
     let id = &run.run_id;
-    let archive = (run.status != RunStatus::Running).then(|| Archive::newest(history, id).ok());
-    let record = archive.flatten().flatten().map(|archive| archive.manifest.record);
-    let mut values = match record.filter(|record| record.generation == run.generation) {
-        Some(record) => record.initial_parameters,
+    let archive = (run.status != RunStatus::Running).then(|| history.open(id, run.generation).ok());
+    match archive.flatten() {
+        Some(archive) => archive.manifest.record.initial_parameters,
         None => backend.with_run(id, |access| access.initial_parameters(id)).unwrap_or_default(),
-    };
-    values.retain(|(name, _)| !parameter::is_hidden(name));
-    values
-}
-
-fn for_display(value: &Value) -> Value {
-    if large_value::as_reference(value).is_some() {
-        return Value::text("(a large value)");
-    }
-    let value = describe_references(value);
-    let text = value.unquoted();
-    match text.char_indices().nth(VALUE_CHARS_MAX) {
-        Some((end, _)) => Value::text(&format!("{}…", &text[..end])),
-        None => value,
     }
 }

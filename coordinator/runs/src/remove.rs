@@ -4,13 +4,16 @@ use std::collections::{BTreeSet, HashSet};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
 use crate::gc::{BATCH_BLOBS, oldest_live_submission, unreferenced};
+use crate::history::index::SortKey;
 use crate::{RunBackend, RunFootprint, RunHistory};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
@@ -37,7 +40,7 @@ pub(crate) fn remove(
 
     let (history, mut footprint) = (backend.history()?, RunFootprint::default());
     for run in &runs {
-        match add_footprint(backend, &history, run, &mut footprint) {
+        match add_footprint(backend, &*history, run, &mut footprint) {
             // Otherwise a damaged run could never be removed.
             Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
                 response.warnings.push(format!("data of {run} may remain: {error}"));
@@ -56,16 +59,14 @@ pub(crate) fn remove(
     }
     response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
-    // The archives go last: after a crash they still say what else has to be deleted.
-    history.remove(&runs)?;
     tracing::info!(runs = runs.len(), files = deleted.len(), "removed runs on request");
     Ok(response)
 }
 
 /// Adds the archived generations and the checkpoints of a run.
-pub fn add_footprint(
+fn add_footprint(
     backend: &impl RunBackend,
-    history: &RunHistory,
+    history: &dyn RunHistory,
     run: &RunId,
     footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
@@ -91,7 +92,7 @@ fn delete_blobs_of(
             Ok(())
         })?;
         // Read before the scan: a run that has ended by now has recorded all of its blobs.
-        let live_since = oldest_live_submission(&backend.all_runs()?);
+        let live_since = oldest_live_submission(&backend.live_outlines()?);
         candidates = unreferenced(backend, candidates, removed)?;
         // A worker that finds a blob in a shared store relies on it without telling anybody.
         if live_since.is_some() && backend.has_shared_store() {
@@ -129,12 +130,24 @@ fn select(
             .with_help("dagmar rm --pipeline night --keep 30    keeps its newest 30 runs")
             .with_help("dagmar rm --keep-size 20GB    keeps the newest runs that fit in 20 GB"));
     }
-    let all = backend.all_runs()?;
-    let newest_first: Vec<_> = all.iter().rev().filter(|run| matches(policy, run)).collect();
+    let live = backend.live_outlines()?;
+    let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
+    let pipeline = policy.pipeline.clone().unwrap_or_default();
+    let query = ListRunsQuery { pipeline, match_file_names: true, ..ListRunsQuery::default() };
+    let mut ending = live;
+    ending.retain(|run| matches(policy, run));
+    let mut newest_first = Vec::from_iter(ending.iter().map(Candidate::of));
+    for run in backend.history()?.indexed()?.index.all(query) {
+        let run = run?;
+        if matches(policy, &run) && !live_ids.contains(&run.run_id) {
+            newest_first.push(Candidate::of(&run));
+        }
+    }
+    newest_first.sort_by(|a, b| b.key.cmp(&a.key));
     let fitting = policy.keep_bytes.map(|bytes| count_fitting(backend, &newest_first, bytes));
     let fitting = fitting.transpose()?;
     if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
-        let run = &newest.run_id;
+        let run = &newest.key.1;
         let message =
             format!("nothing was removed: the newest run, {run}, is larger than --keep-size");
         return Err(Error::new(Code::Usage, message)
@@ -144,31 +157,44 @@ fn select(
     }
     let keep = policy.keep_count.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
     let before = policy.ended_before.as_ref().map(wall_time);
-    let is_old = |run: &&RunSummary| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
+    let is_old = |run: &Candidate| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
     let selected = newest_first.into_iter().skip(fitting.max(keep).unwrap_or(0)).filter(is_old);
-    Ok(selected.map(|run| run.run_id.clone()).collect())
+    Ok(selected.map(|run| run.key.1).collect())
+}
+
+/// What a policy needs to know of a run. A history can have millions.
+struct Candidate {
+    key: SortKey,
+    ended_at: Option<WallTime>,
+}
+
+impl Candidate {
+    fn of(run: &RunSummary) -> Self {
+        Candidate { key: SortKey::of(run), ended_at: run.ended_at }
+    }
 }
 
 /// The length of the longest prefix of `runs` that fits in `limit` bytes. Blobs that runs share
 /// count once.
 fn count_fitting(
     backend: &impl RunBackend,
-    runs: &[&RunSummary],
+    runs: &[Candidate],
     limit: u64,
 ) -> Result<usize, Error> {
     let (history, mut counted, mut bytes) = (backend.history()?, HashSet::new(), 0);
-    for (index, run) in runs.iter().map(|run| &run.run_id).enumerate() {
+    for (index, run) in runs.iter().map(|run| &run.key.1).enumerate() {
         if !backend.await_archive(run)? {
             continue;
         }
         let mut footprint = RunFootprint::default();
-        add_footprint(backend, &history, run, &mut footprint)?;
+        add_footprint(backend, &*history, run, &mut footprint)?;
         let new: Vec<_> =
             footprint.blobs.into_iter().filter(|blob| counted.insert(*blob)).collect();
         bytes += backend.blob_sizes(&new)?.iter().map(|(_, size)| size).sum::<u64>();
         bytes += history.bytes_of(run)?;
         // The archives of a directory contain the output; those of a cluster do not.
-        if Archive::newest(&history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty()) {
+        if Archive::newest(&*history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty())
+        {
             bytes += footprint.output_bytes;
         }
         if bytes > limit {

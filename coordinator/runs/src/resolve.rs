@@ -1,13 +1,19 @@
 //! Resolves references to runs: names, prefixes of names, `@latest` and `@failed`.
 
+use std::collections::HashSet;
+
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunStatus, RunSummary};
 
 use crate::RunBackend;
+use crate::history::index::SortKey;
 
 /// How many matching runs the error for an ambiguous prefix lists.
 const LISTED_MATCHES_MAX: usize = 5;
+/// The ended runs that are compared with a reference.
+const CANDIDATES_MAX: usize = 1_000;
 /// The search for similar names takes time in proportion to the length of the reference.
 const REFERENCE_BYTES_MAX: usize = 1_024;
 
@@ -21,7 +27,23 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
     {
         return Ok(run);
     }
-    choose(reference, &backend.summaries()?)
+    choose(reference, &candidates(backend, reference)?)
+}
+
+/// The live runs, and the ended ones that a reference may mean or resemble; the newest last.
+fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSummary>, Error> {
+    let mut runs = backend.live_outlines()?;
+    let index = backend.available_history()?.indexed()?.index;
+    let mut ended = index.with_prefix(reference, CANDIDATES_MAX as u32)?;
+    if ended.is_empty() {
+        let statuses = Vec::from_iter((reference == "@failed").then_some(RunStatus::Failed));
+        let query = ListRunsQuery { statuses, ..ListRunsQuery::default() };
+        ended = index.scan(&query, None, CANDIDATES_MAX)?.runs;
+    }
+    let live: HashSet<RunId> = runs.iter().map(|run| run.run_id.clone()).collect();
+    runs.extend(ended.into_iter().filter(|run| !live.contains(&run.run_id)));
+    runs.sort_by_cached_key(SortKey::of);
+    Ok(runs)
 }
 
 /// `runs` has the newest last.
@@ -69,7 +91,10 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
             let names: Vec<&str> =
                 candidates.iter().take(LISTED_MATCHES_MAX).map(|run| run.run_id.as_str()).collect();
             let more = if candidates.len() > LISTED_MATCHES_MAX { ", …" } else { "" };
-            let count = candidates.len();
+            let count = match candidates.len() {
+                CANDIDATES_MAX.. => format!("at least {CANDIDATES_MAX}"),
+                count => count.to_string(),
+            };
             let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
             Err(Error::new(Code::Ambiguous, message).with_help("use a longer prefix, or @latest"))
         }

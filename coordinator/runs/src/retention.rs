@@ -6,7 +6,6 @@ use std::time::SystemTime;
 use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUses, References};
@@ -22,11 +21,10 @@ pub trait Retention {
     /// Brings the archives up to date. Called first by every removal and collection.
     fn prepare_deletion(&self) -> Result<(), Error>;
 
-    /// All runs, oldest first. Unlike a listing for users, it fails rather than omit archives.
-    fn all_runs(&self) -> Result<Vec<RunSummary>, Error>;
-
-    /// Describes the runs that exist but are missing from the list because they cannot be read.
-    fn unreadable_runs(&self) -> Result<Vec<String>, Error>;
+    /// Describes the live runs that exist but are not listed because they cannot be read.
+    fn unreadable_live_runs(&self) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
+    }
 
     /// Waits for the archive of a run that has just ended, and fails if the run has not ended.
     /// Returns false if the run has ended but will never be archived.
@@ -34,6 +32,9 @@ pub trait Retention {
 
     /// The listings of all checkpoints that a run has ever had.
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error>;
+
+    /// The listings of all checkpoints of all runs.
+    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error>;
 
     /// Follows what must be kept although no run log references them: the inputs of schedules,
     /// and the current checkpoints of all runs except the `removed` ones.
@@ -66,7 +67,7 @@ pub trait Retention {
         footprint: &mut RunFootprint,
     ) -> Result<(), Error>;
 
-    /// Deletes output, cache entries, checkpoints and copies elsewhere; not the archives.
+    /// Deletes the archives, output, cache entries and checkpoints, and their copies elsewhere.
     fn finish_removal(
         &self,
         runs: &BTreeSet<RunId>,

@@ -10,6 +10,8 @@ use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use tempfile::TempDir;
 
+use crate::history::index::{IndexedRun, RunIndex};
+
 /// The name of the run.
 pub const RUN: &str = "greedy-yonath-1608";
 pub const GRAPH: &[u8] = b"an archive does not decode its graph";
@@ -44,6 +46,14 @@ pub fn record() -> RunRecord {
 pub fn summary(run: &str, status: RunStatus) -> RunSummary {
     let record = RunRecord { run_id: RunId::new(run), status, ..record() };
     RunSummary::of(&record, "hello.yaml")
+}
+
+pub fn index_of(runs: &[RunSummary]) -> RunIndex {
+    let indexed =
+        |run: &RunSummary| IndexedRun { summary: run.clone(), parameters: Default::default() };
+    let index = RunIndex::in_memory().unwrap();
+    index.put(&Vec::from_iter(runs.iter().map(indexed))).unwrap();
+    index
 }
 
 pub fn node(path: &str, status: NodeStatus) -> NodeRecord {

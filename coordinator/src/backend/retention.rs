@@ -1,6 +1,6 @@
 //! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
@@ -8,24 +8,23 @@ use std::time::{Duration, Instant, SystemTime};
 use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
-use dagmar_runs::remove::{add_footprint, not_ended_error};
+use dagmar_runs::remove::not_ended_error;
 use dagmar_runs::{Retention, RunBackend, RunFootprint, gc};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
-use crate::background::archive_mirror::POLL_INTERVAL;
-use crate::background::retention;
 use crate::background::tombstones::Tombstone;
+use crate::history::OUTPUT_GRACE_PERIOD;
 use crate::pipelines::template;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The runs that are expired, or whose removals are applied, at a time.
+const BATCH_RUNS: u32 = 10_000;
 
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
@@ -47,17 +46,7 @@ impl Retention for ClusterBackend {
     }
 
     fn prepare_deletion(&self) -> Result<(), Error> {
-        self.history().map(drop)
-    }
-
-    fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
-        // Live runs first, so that one that ends in between is found twice rather than missed.
-        let live = self.live.list()?;
-        Self::merge(live, &self.history()?)
-    }
-
-    fn unreadable_runs(&self) -> Result<Vec<String>, Error> {
-        Ok(self.history.list()?.damage)
+        self.history.refresh()
     }
 
     fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
@@ -73,16 +62,21 @@ impl Retention for ClusterBackend {
                 return Err(Error::new(Code::Busy, format!("{run} is still being archived"))
                     .with_help("try again in a moment"));
             }
+            self.history.backlog().flush();
             std::thread::sleep(ARCHIVE_POLL_INTERVAL);
         }
-        if self.history.contains(run)? {
+        if !self.history()?.generations(run)?.is_empty() {
             return Ok(true);
         }
         Err(Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls --all"))
     }
 
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        self.blobs.all_checkpoints(run)
+        self.blobs.checkpoints_of(run)
+    }
+
+    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
+        self.blobs.all_checkpoints()
     }
 
     fn follow_roots(
@@ -128,14 +122,6 @@ impl Retention for ClusterBackend {
             }
         }
         self.add_current_checkpoints(runs, footprint)?;
-        if let Some((_, ended)) = footprint.period
-            && self.mirror.as_ref().is_some_and(|mirror| mirror.has_peers())
-        {
-            // The other coordinators learn from the archive what to delete, so they need it first.
-            while clock::wall().since(ended).0 < 2 * POLL_INTERVAL.as_micros() as u64 {
-                std::thread::sleep(ARCHIVE_POLL_INTERVAL);
-            }
-        }
         self.backups.as_ref().map_or(Ok(()), |backups| backups.replace_all())
     }
 
@@ -145,8 +131,13 @@ impl Retention for ClusterBackend {
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
-        self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.remove(runs))?;
-        self.purge(runs, footprint, deleted)
+        let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
+        let (attempts, blobs) = (footprint.attempts, deleted.iter().copied().collect());
+        self.blobs.remove_shared_checkpoints(runs)?;
+        // From here on, the leader and the other coordinators finish the removal if this one dies.
+        self.history.remove(runs, Tombstone { attempts, blobs, since }.encode().as_bytes())?;
+        self.apply_removals()?;
+        self.history.erase_removed_runs()
     }
 
     fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error> {
@@ -160,54 +151,71 @@ impl Retention for ClusterBackend {
 }
 
 impl ClusterBackend {
-    /// Whether other coordinators can remove runs, too.
-    pub(crate) fn shares_archives(&self) -> bool {
-        self.mirror.is_some()
+    /// Whether the index is current, or can be made so.
+    pub(crate) fn has_current_history(&self) -> bool {
+        self.history.catch_up().is_ok()
     }
 
-    /// Deletes this coordinator's copies of the runs that other coordinators have removed.
-    pub(crate) fn apply_remote_removals(&self) -> Result<(), Error> {
-        let Some(mirror) = &self.mirror else { return Ok(()) };
-        let runs = mirror.pending_removals()?;
-        if runs.is_empty() {
-            return Ok(());
+    /// Deletes this coordinator's data of the runs that any coordinator has removed, and has the
+    /// workers do the same. Repeating this is harmless.
+    pub(crate) fn apply_removals(&self) -> Result<(), Error> {
+        let index = self.history.index();
+        while let removals @ [_, ..] = &index.pending_removals(BATCH_RUNS)?[..] {
+            for removal in removals {
+                let details = self.history.read_body(removal)?;
+                let text = details.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+                if let Some(tombstone) = text.as_deref().and_then(Tombstone::decode) {
+                    self.purge(&tombstone)?;
+                }
+            }
+            self.blobs
+                .remove_local_checkpoints(&removals.iter().map(|it| it.run.clone()).collect())?;
+            index.set_applied(removals)?;
+            index.erase_deleted_rows()?;
         }
-        // The other coordinator may have died halfway.
-        mirror.delete_from_store(&runs)?;
-        let mut footprint = RunFootprint::default();
-        runs.iter().try_for_each(|run| add_footprint(self, &self.history, run, &mut footprint))?;
-        self.add_current_checkpoints(&runs, &mut footprint)?;
-        let mut blobs = footprint.blobs.clone();
-        // A quarantined run must not be read. Deleting too many is harmless: these are only copies.
-        if self.live.handle.quarantine().is_empty() {
-            blobs = gc::unreferenced(self, blobs, &runs)?;
-        }
-        let blobs = Vec::from_iter(blobs);
-        self.blobs.remove_local_copies(&blobs)?;
-        self.purge(&runs, footprint, &blobs)?;
-        self.history.remove(&runs)
+        Ok(())
     }
 
     /// Removes the runs that ended before `horizon`, and returns their number. Their blobs are left
     /// to garbage collection.
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
-        let live = self.live.handle.read(|state| {
-            let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted_at));
-            runs.collect::<BTreeMap<_, _>>()
-        })?;
-        let expired = retention::expire(&self.history, &self.output, &live, horizon)?;
-        if !expired.is_empty() {
-            self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.delete_from_store(&expired))?;
-            self.blobs.remove_checkpoints(&expired)?;
+        let mut count = 0;
+        while self.history.is_leader() {
+            let expired = self.history.index().runs().ended_before(horizon, BATCH_RUNS)?;
+            // A run that is being retried has archives, too.
+            let runs: BTreeSet<RunId> = self.live.handle.read(move |state| {
+                expired.into_iter().filter(|run| state.find_run(run).is_none()).collect()
+            })?;
+            if runs.is_empty() {
+                self.history.forget_removals(horizon)?;
+                break;
+            }
+            self.blobs.remove_shared_checkpoints(&runs)?;
+            self.history.remove(&runs, &[])?;
+            count += runs.len();
         }
-        Ok(expired.len())
+        self.apply_removals().map(|()| count)
+    }
+
+    /// Deletes the copies of output on this coordinator and the workers, once the history has it or
+    /// its runs have expired.
+    pub(crate) fn expire_output(
+        &self,
+        now: WallTime,
+        run_horizon: Option<WallTime>,
+    ) -> Result<(), Error> {
+        let horizon = now.minus(OUTPUT_GRACE_PERIOD).max(run_horizon.unwrap_or_default());
+        // Live runs first, so that one that ends in between is found twice rather than missed.
+        let live = self.live.list()?.into_iter().map(|run| run.submitted_at);
+        self.history.catch_up()?;
+        let lacking = self.history.index().lacking_output(horizon)?.into_values();
+        self.output.remove_before(live.chain(lacking).fold(horizon, WallTime::min))
     }
 
     /// Deletes old unreferenced blobs, and returns their number.
     pub(crate) fn expire_blobs(&self, now: WallTime) -> Result<usize, Error> {
-        // A follower may not have all archives yet, and a quarantined run must not be read.
-        let has_all_archives = self.mirror.as_ref().is_none_or(|mirror| mirror.is_complete());
-        if !has_all_archives || !self.live.handle.quarantine().is_empty() {
+        // One coordinator is enough, and a quarantined run must not be read.
+        if !self.history.is_leader() || !self.live.handle.quarantine().is_empty() {
             return Ok(0);
         }
         let old = self.blobs.expired(now)?.into_iter().collect();
@@ -216,19 +224,11 @@ impl ClusterBackend {
         gc::sweep(self, &garbage, cutoff).map(|deleted| deleted.len())
     }
 
-    /// Deletes the data of runs from this coordinator, and has the workers do the same.
-    fn purge(
-        &self,
-        runs: &BTreeSet<RunId>,
-        footprint: RunFootprint,
-        deleted: &[Digest],
-    ) -> Result<(), Error> {
-        let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
-        self.output.redact(&footprint.attempts, clock::system(since))?;
-        let (attempts, deleted) = (footprint.attempts, deleted.iter().copied().collect());
-        self.output.tombstones.add(&Tombstone { attempts, blobs: deleted, since })?;
+    fn purge(&self, tombstone: &Tombstone) -> Result<(), Error> {
+        self.blobs.remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
+        self.output.redact(&tombstone.attempts, clock::system(tombstone.since))?;
+        self.output.tombstones.add(tombstone)?;
         self.blobs.prune_cache()?;
-        self.blobs.remove_checkpoints(runs)?;
         Ok(self.live.handle.compact_log()?)
     }
 
@@ -236,11 +236,10 @@ impl ClusterBackend {
     fn discard_quarantined(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
         // Before the entries are read: if they crash this process, the run is gone all the same.
-        let reply = self.live.handle.propose(Command::Archived { run: run.clone() })?;
-        if reply == Reply::Dropped {
-            return Err(Error::new(Code::Busy, "another coordinator has become the leader")
-                .with_help("try again"));
-        }
+        let id = run.clone();
+        let number =
+            self.live.handle.read(move |state| state.find_run(&id).map(|it| it.number()))?;
+        self.history.commit(Vec::from_iter(number))?;
         let added = run_logs.and_then(|(run_log, second_pass)| {
             isolated(|| footprint.add(run_log, second_pass.entries, self))
         });

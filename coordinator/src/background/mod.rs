@@ -1,7 +1,5 @@
-//! Threads that work beside the state machine: archiving, conditions, schedules, sinks, retention.
+//! Threads that work beside the state machine: conditions, schedules, sinks, retention.
 
-pub mod archive_mirror;
-pub(crate) mod archiver;
 pub mod child_runs;
 pub mod condition_evaluator;
 pub mod object_poller;

@@ -60,7 +60,7 @@ impl RunSinks {
     }
 
     /// Sends an archived run to its sinks. Its notifier is served from the outbox of alerts.
-    pub fn deliver(&self, history: &RunHistory, record: &RunRecord) {
+    pub fn deliver(&self, history: &(impl RunHistory + Clone + 'static), record: &RunRecord) {
         // A reproduction is a check, which must not look like a new result.
         if record.context.reproduction.is_some() {
             return;

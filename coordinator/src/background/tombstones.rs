@@ -104,7 +104,7 @@ impl Tombstones {
 
 impl Tombstone {
     /// One line per item.
-    fn encode(&self) -> String {
+    pub fn encode(&self) -> String {
         let mut text = format!("since {}\n", self.since.0);
         // Writing to a string cannot fail.
         self.attempts.iter().for_each(|fence| _ = writeln!(text, "attempt {fence}"));
@@ -112,7 +112,7 @@ impl Tombstone {
         text
     }
 
-    fn decode(text: &str) -> Option<Tombstone> {
+    pub fn decode(text: &str) -> Option<Tombstone> {
         let mut tombstone = Tombstone::default();
         for line in text.lines() {
             match line.split_once(' ')? {

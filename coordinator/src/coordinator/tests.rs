@@ -2,23 +2,31 @@
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::Code;
-use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo};
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{Sequenced, ToWorker};
-use dagmar_common::record::RunStatus;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
+use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;
-use dagmar_runs::Runs;
+use dagmar_proto::v1;
+use dagmar_runs::{RunHistory, Runs};
+use dagmar_storage::log_segments;
 use tokio::runtime::Runtime;
 
 use super::*;
 use crate::ClusterBackend;
 use crate::grpc::blobs::ClusterBlobs;
-use crate::live_runs::testing::{NoLogs, stubs, submission};
+use crate::history::HistoryConfig;
+use crate::history::store::SegmentStore;
+use crate::live_runs::testing::{stubs, submission};
+use crate::raft::backup::write_backup;
+use crate::raft::restore;
 use crate::worker_logs::WorkerLogs;
 
 /// The transport of a coordinator without workers.
@@ -40,65 +48,111 @@ impl WorkerTransport for NoWorkers {
     }
 }
 
-fn open(data_dir: &Path) -> Coordinator {
-    let config = CoordinatorConfig {
-        child_starter: None,
-        initial_log: InitialLog::Open(Box::new(
-            OpenLog::open_or_create(&data_dir.join("log")).unwrap(),
-        )),
-        peers: None,
-        local_worker: None,
-        election_timeout: None,
-        lost_after: None,
-        history: Some(RunHistory::at(data_dir)),
-        mirror: None,
-        run_sinks: RunSinks::new(Default::default(), Default::default()),
-        blobs: std::sync::Arc::new(dagmar_storage::NoBlobs),
-    };
-    Coordinator::start(config, DriverHandle::new(), NoWorkers).unwrap()
+/// A coordinator whose store is its data directory.
+struct TestCoordinator {
+    coordinator: Coordinator,
+    history: ClusterHistory,
+    logs: Arc<WorkerLogs>,
+    live: LiveRuns,
+    service: Runs<ClusterBackend>,
 }
 
-fn run_service(
-    coordinator: &Coordinator,
-    data_dir: &Path,
-    runtime: &Runtime,
-) -> Runs<ClusterBackend> {
-    let blobs = ClusterBlobs::open(&data_dir.join("blobs"), None, runtime.handle()).unwrap();
-    let output = Arc::new(WorkerLogs::open(&data_dir.join("output")).unwrap());
-    let (live, history) = (coordinator.live_runs(output.clone()), RunHistory::at(data_dir));
-    Runs(ClusterBackend::new(live, history, None, blobs, output, None, Arc::default()))
-}
+/// The history's threads may use it for a moment after a test has ended.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
-fn wait_until_archived(live: &LiveRuns) {
-    while !live.list().unwrap().is_empty() {
-        std::thread::sleep(POLL_INTERVAL);
+impl TestCoordinator {
+    fn open(data_dir: &Path) -> Self {
+        let (handle, inputs) = DriverHandle::new();
+        let logs = Arc::new(WorkerLogs::open(&data_dir.join("output")).unwrap());
+        let history = ClusterHistory::start(HistoryConfig {
+            data_dir,
+            store: SegmentStore::local(data_dir, RUNTIME.handle().clone()).unwrap(),
+            cache_bytes: 1 << 20,
+            logs: logs.clone(),
+            driver: handle.clone(),
+            is_leader: Box::new(|| true),
+        });
+        let history = history.unwrap();
+        let log = OpenLog::open_or_create(&data_dir.join("log")).unwrap();
+        let config = CoordinatorConfig {
+            child_starter: None,
+            initial_log: InitialLog::Open(Box::new(log)),
+            peers: None,
+            local_worker: None,
+            election_timeout: None,
+            lost_after: None,
+            history: Some(history.clone()),
+            run_sinks: RunSinks::new(Default::default(), Default::default()),
+            blobs: Arc::new(dagmar_storage::NoBlobs),
+        };
+        let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
+        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), None, RUNTIME.handle()).unwrap();
+        let live = coordinator.live_runs(logs.clone());
+        let backend = ClusterBackend::new(
+            live.clone(),
+            history.clone(),
+            blobs,
+            logs.clone(),
+            None,
+            Arc::default(),
+        );
+        TestCoordinator { coordinator, history, logs, live, service: Runs(backend) }
     }
+
+    fn submit(&self, run: &str) -> Result<RunId, Code> {
+        self.submit_graph(run, stubs(&["a"]))
+    }
+
+    /// The tag is `tag of RUN`.
+    fn submit_graph(&self, run: &str, graph: Graph) -> Result<RunId, Code> {
+        let request = dagmar_api::new_request_id().unwrap().0;
+        let submission =
+            Submission { tag: format!("tag of {run}"), ..submission(run, request, graph) };
+        self.service
+            .submit(submission.into())
+            .map(|started| started.run)
+            .map_err(|error| error.code)
+    }
+
+    fn wait_until_archived(&self) {
+        while self.live.list().unwrap().iter().any(|run| run.status != RunStatus::Running) {
+            self.history.backlog().flush();
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn listed(&self) -> Vec<String> {
+        let page = self.service.list(&ListRunsQuery { limit: 99, ..Default::default() }).unwrap();
+        page.runs.iter().map(|run| run.run_id.to_string()).collect()
+    }
+
+    fn segment_count(&self) -> usize {
+        self.history.index().segments().unwrap().len()
+    }
+}
+
+/// Whether a file outside of the Raft log has the text.
+fn is_stored(data_dir: &Path, text: &str) -> bool {
+    let files =
+        walkdir::WalkDir::new(data_dir).into_iter().filter_entry(|it| it.file_name() != "log");
+    // Another process reads them: closing the index here would release this process's locks on it.
+    let files = files.flatten().filter(|it| it.file_type().is_file()).map(|it| it.into_path());
+    let grep = std::process::Command::new("grep").args(["-qsF", text]).args(files).status();
+    grep.unwrap().success()
 }
 
 #[test]
 fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     let data_dir = tempfile::tempdir().unwrap();
-    let coordinator = open(data_dir.path());
-    let (live, runtime) = (coordinator.live_runs(Arc::new(NoLogs)), Runtime::new().unwrap());
-    let service = run_service(&coordinator, data_dir.path(), &runtime);
-    let first_run = RunId::new("one");
-    for (number, run) in [(1, "one"), (2, "two")] {
-        assert_eq!(
-            service
-                .submit(submission(run, number, stubs(&["a"])).into())
-                .map(|started| started.run),
-            Ok(RunId::new(run))
-        );
-    }
-    wait_until_archived(&live);
-    drop(coordinator);
-    drop((live, service));
+    let cluster = TestCoordinator::open(data_dir.path());
+    let first_run = cluster.submit("one").unwrap();
+    cluster.submit("two").unwrap();
+    cluster.wait_until_archived();
+    drop(cluster);
 
-    let coordinator = open(data_dir.path());
-    let service = run_service(&coordinator, data_dir.path(), &runtime);
-    let listed = dagmar_runs::Retention::all_runs(&service.0).unwrap();
-    let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
-    assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);
+    let cluster = TestCoordinator::open(data_dir.path());
+    let service = &cluster.service;
+    assert_eq!(cluster.listed(), ["two", "one"]);
     let run_log = service.run_log(&first_run).unwrap();
     assert_eq!((run_log.record.run_id, run_log.entries.count()), (first_run.clone(), 1));
     let changes: Vec<_> = service.watch(&first_run, WatchDetail::Steps).unwrap().iter().collect();
@@ -108,36 +162,136 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     assert!(
         matches!(&replayed[..], [RunChange::Step(step), RunChange::Ended { .. }] if &*step.path == "a")
     );
-    let newest = ListRunsQuery { limit: 1, ..ListRunsQuery::default() };
-    assert_eq!(service.list(&newest).unwrap().runs[0].run_id.as_str(), "two");
-    let code = |refused: Result<(), dagmar_common::error::Error>| refused.unwrap_err().code;
-    assert_eq!(code(service.cancel(&first_run, RequestId(3), "")), Code::RunEnded);
-    assert_eq!(
-        code(
-            service
-                .submit(submission("one", 4, stubs(&["a"])).into())
-                .map(|started| started.run)
-                .map(|_| ())
-        ),
-        Code::RunIdTaken
-    );
-    assert_eq!(code(service.run_log(&RunId::new("none")).map(|_| ())), Code::NotFound);
+    assert_eq!(service.cancel(&first_run, RequestId(3), "").unwrap_err().code, Code::RunEnded);
+    assert_eq!(cluster.submit("one"), Err(Code::RunIdTaken));
+    assert_eq!(service.run_log(&RunId::new("none")).map(drop).unwrap_err().code, Code::NotFound);
 }
 
 #[test]
 fn a_run_stays_in_the_state_while_a_client_reads_it() {
     let data_dir = tempfile::tempdir().unwrap();
-    let coordinator = open(data_dir.path());
-    let live = coordinator.live_runs(Arc::new(NoLogs));
-    let run = RunId::new("one");
+    let cluster = TestCoordinator::open(data_dir.path());
     // The first run of a log has this number.
-    let hold = coordinator.handle().hold(dagmar_common::ids::RunNo(1));
-    live.submit(submission("one", 1, stubs(&["a"]))).unwrap();
-    let history = RunHistory::at(data_dir.path());
-    while !history.contains(&run).unwrap() {
+    let hold = cluster.coordinator.handle().hold(dagmar_common::ids::RunNo(1));
+    let run = cluster.submit("one").unwrap();
+    while cluster.history.generations(&run).unwrap().is_empty() {
         std::thread::sleep(POLL_INTERVAL);
     }
-    assert_eq!(live.list().unwrap().len(), 1);
+    assert_eq!((cluster.live.list().unwrap().len(), cluster.listed().len()), (1, 1));
     drop(hold);
-    wait_until_archived(&live);
+    cluster.wait_until_archived();
+}
+
+#[test]
+fn small_segments_are_merged_under_an_open_archive() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    // Too large to be read when it is opened.
+    let names = Vec::from_iter((0..3_000).map(|number| format!("step-{number:020}")));
+    let large = cluster.submit_graph("large", stubs(&Vec::from_iter(names.iter().map(|it| &**it))));
+    let large = large.unwrap();
+    while cluster.service.summary(&large).unwrap().status == RunStatus::Running {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    cluster.submit("removed").unwrap();
+    cluster.wait_until_archived();
+    let archive = cluster.history.open(&large, 0).unwrap();
+    for number in 0..20 {
+        cluster.submit(&format!("small-{number}")).unwrap();
+        cluster.wait_until_archived();
+    }
+    while cluster.segment_count() > 10 {
+        cluster.history.refresh().unwrap();
+    }
+    assert!(is_stored(data_dir.path(), "tag of removed"));
+    let request = v1::RemoveRunsRequest { run_ids: vec!["removed".into()], ..Default::default() };
+    cluster.service.remove(request).unwrap();
+    assert!(!is_stored(data_dir.path(), "tag of removed"));
+    assert_eq!(archive.entries().map(Result::unwrap).count(), names.len());
+    assert_eq!(cluster.listed().len(), 21);
+    assert_eq!(
+        std::fs::read_dir(data_dir.path().join("history")).unwrap().count(),
+        cluster.segment_count()
+    );
+}
+
+#[test]
+fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
+    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let cluster = TestCoordinator::open(old.path());
+    let backup = write_backup(cluster.coordinator.handle(), old.path()).unwrap().1;
+    for run in ["later", "later-2"] {
+        cluster.submit(run).unwrap();
+    }
+    cluster.wait_until_archived();
+    drop(cluster);
+    std::fs::rename(old.path().join("history"), new.path().join("history")).unwrap();
+    restore::from_backup(&backup, &new.path().join("log"), &Default::default()).unwrap();
+
+    let cluster = TestCoordinator::open(new.path());
+    assert_eq!(cluster.submit("later"), Err(Code::RunIdTaken));
+    let generated = Submission { is_id_generated: true, ..submission("later", 1, stubs(&["a"])) };
+    assert_eq!(cluster.service.submit(generated.into()).unwrap().run.as_str(), "later-3");
+}
+
+#[test]
+fn a_damaged_segment_stops_garbage_collection_and_nothing_else() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    cluster.submit("intact").unwrap();
+    cluster.wait_until_archived();
+    std::fs::write(data_dir.path().join("history/00000000000000000001-ff"), "damaged").unwrap();
+    let request =
+        v1::CollectGarbageRequest { grace_period: Some(Default::default()), dry_run: false };
+    assert_eq!(cluster.service.collect_garbage(request).unwrap_err().code, Code::Damaged);
+    cluster.submit("new").unwrap();
+    cluster.wait_until_archived();
+    assert_eq!(cluster.listed(), ["new", "intact"]);
+}
+
+/// A graph whose run waits for a worker.
+fn waiting() -> Graph {
+    dagmar_compiler::compile("p.yaml", "steps: {a: {command: x}}").graph.unwrap()
+}
+
+#[test]
+fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    let (backend, retried) = (&cluster.service.0, cluster.submit("retried").unwrap());
+    cluster.submit("old").unwrap();
+    cluster.wait_until_archived();
+    let horizon = clock::wall();
+    let steps = dagmar_coordinator_core::retry::encode_step_records(std::iter::empty());
+    cluster.live.import(&submission("retried", 1, waiting()), 1, &steps).unwrap();
+    cluster.submit("young").unwrap();
+    cluster.wait_until_archived();
+
+    assert_eq!([backend.expire_runs(horizon), backend.expire_runs(horizon)], [Ok(1), Ok(0)]);
+    assert_eq!(cluster.listed(), ["young", "retried"]);
+    assert_eq!(cluster.history.generations(&retried), Ok(vec![0]));
+    assert!(!is_stored(data_dir.path(), "tag of old"));
+    let is_taken = || cluster.history.lookup(&RunId::new("old"), false).unwrap().run.is_some();
+    assert!(is_taken());
+    assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
+    assert!(!is_taken());
+}
+
+#[test]
+fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    cluster.submit_graph("live", waiting()).unwrap();
+    let (worker, now, day) = (WorkerId(7), clock::wall(), Span::from_secs(86_400));
+    let directory = data_dir.path().join(format!("output/{:032x}", worker.0));
+    std::fs::create_dir_all(&directory).unwrap();
+    for (number, text, time) in [(1, "text", now.minus(day)), (2, "", now.plus(day))] {
+        let path = log_segments::segment_path(&directory, number);
+        std::fs::write(&path, text).unwrap();
+        std::fs::File::open(path).unwrap().set_modified(clock::system(time)).unwrap();
+    }
+    cluster.service.0.expire_output(now.plus(Span(30 * day.0)), None).unwrap();
+    assert_eq!(log_segments::segments_in(&directory).unwrap(), [2]);
+    // A worker that still has the first segment does not send it again.
+    assert_eq!(cluster.logs.segment_lengths(worker).unwrap()[0], (1, 4));
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use axum::Router;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
-use dagmar_runs::RunHistory;
 use dagmar_storage::SharedStore;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
@@ -18,7 +17,6 @@ use tonic::service::Routes;
 use super::{CoordinatorAction, CoordinatorArguments, open_log, recovery, spawn_error};
 use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
-use crate::background::archive_mirror::ArchiveMirror;
 use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;
@@ -29,7 +27,6 @@ use crate::raft::peers::{
     monitor_store, replica_id_of, storage_id,
 };
 use crate::raft::store::LocalLogStore;
-use crate::worker_logs::WorkerLogs;
 
 /// How long a stopping leader waits for its successor.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -155,34 +152,31 @@ impl ClusterMember {
     }
 }
 
-/// Copies the archives of ended runs to the store, and stores backups while this coordinator leads.
+/// Stores backups while this coordinator leads.
 /// Without a roster it is the only one, and always leads.
-pub fn start_mirror_and_backups(
+pub fn start_backups(
     store: &SharedStore,
-    history: &RunHistory,
-    output: &Arc<WorkerLogs>,
+    data_dir: &Path,
     driver: &DriverHandle,
     runtime: &Runtime,
     roster: Option<Arc<Roster>>,
-) -> Result<(Arc<ArchiveMirror>, Arc<Backups>), Error> {
+) -> Result<Arc<Backups>, Error> {
     if let Some(roster) = &roster {
         runtime.spawn(monitor_store(store.clone(), roster.clone()));
     }
-    let (peers, quarantine) = (roster.clone(), driver.quarantine().clone());
     let backups = Arc::new(Backups {
         store: store.clone(),
         driver: driver.clone(),
         runtime: runtime.handle().clone(),
-        staging_dir: history.directory().join("backup").into(),
-        is_leader: Box::new(move || {
-            roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local)
-        }),
+        staging_dir: data_dir.join("backup").into(),
+        is_leader: is_leader(roster),
     });
-    let mirror = backups.clone().start().and_then(|()| {
-        let (history, runtime) = (history.clone(), runtime.handle().clone());
-        ArchiveMirror::start(store.clone(), history, output.clone(), runtime, peers, quarantine)
-    });
-    Ok((mirror.map_err(|error| spawn_error(&error))?, backups))
+    backups.clone().start().map_err(|error| spawn_error(&error))?;
+    Ok(backups)
+}
+
+pub fn is_leader(roster: Option<Arc<Roster>>) -> Box<dyn Fn() -> bool + Send + Sync> {
+    Box::new(move || roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local))
 }
 
 /// Builds the member list for `coordinator join`. The new member is last, so it never bootstraps a

@@ -22,7 +22,6 @@ use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_runs::RunHistory;
 use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
 use members::ClusterMember;
 use tokio::runtime::Runtime;
@@ -51,6 +50,8 @@ use crate::grpc::pools::PoolGrpc;
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
+use crate::history::store::SegmentStore;
+use crate::history::{ClusterHistory, HistoryConfig};
 use crate::pipelines::{Launcher, Pipelines};
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
@@ -63,6 +64,8 @@ use crate::{ClusterBackend, Coordinator, CoordinatorConfig, web};
 const ADDRESS_FILE: &str = "address";
 /// The file with the URL and name of the shared store that was used last.
 const STORE_FILE: &str = "store";
+/// Finished runs are cached in addition to files, in 1/n of `--cache-size`.
+const HISTORY_CACHE_SHARE: u64 = 10;
 /// How often the daemon checks that its driver is still running.
 const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -139,21 +142,22 @@ fn run_daemon(
         ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
     files::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes())?;
     let metrics = health_and_metrics::install_recorder()?;
-    let (history, output) =
-        (RunHistory::at(data_dir), Arc::new(WorkerLogs::open(&data_dir.join("output"))?));
+    let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
     let roster = members.as_ref().map(|members| members.roster.clone());
-    let store = shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private());
-    let mirror = store.map(|store| {
-        members::start_mirror_and_backups(
-            store,
-            &history,
-            &output,
-            &handle,
-            runtime,
-            roster.clone(),
-        )
+    let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
+    let token_store = durable.map(|shared| shared.store.clone());
+    let backups = durable.map(|shared| {
+        members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
     });
-    let (mirror, backups) = mirror.transpose()?.unzip();
+    let backups = backups.transpose()?;
+    let history = ClusterHistory::start(HistoryConfig {
+        data_dir,
+        store: segment_store(durable, data_dir, runtime)?,
+        cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
+        logs: output.clone(),
+        driver: handle.clone(),
+        is_leader: members::is_leader(roster.clone()),
+    })?;
     let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime.handle())?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
@@ -168,18 +172,15 @@ fn run_daemon(
         local_worker: None,
         lost_after: arguments.lost_after,
         history: Some(history.clone()),
-        mirror: mirror.clone(),
         run_sinks: run_sinks.clone(),
         blobs: Arc::new(blobs.clone()),
     };
     let coordinator = Coordinator::start(config, (handle, inputs), transport)
         .map_err(|error| spawn_error(&error))?;
-    let token_store = mirror.as_ref().map(|mirror| mirror.store().clone());
     let (live, destinations) = (coordinator.live_runs(output.clone()), run_sinks.destinations());
     let backend = ClusterBackend::new(
         live.clone(),
         history,
-        mirror,
         blobs.clone(),
         output.clone(),
         backups,
@@ -240,6 +241,19 @@ fn run_daemon(
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });
     shut_down(coordinator).and(served)
+}
+
+/// The shared store if there is one, which takes over the runs that ended without it.
+fn segment_store(
+    shared: Option<&NamedStore>,
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> Result<SegmentStore, Error> {
+    let Some(shared) = shared else {
+        return SegmentStore::local(data_dir, runtime.handle().clone());
+    };
+    let store = SegmentStore::new(shared.store.clone(), runtime.handle().clone());
+    store.take_over(data_dir).map(|()| store)
 }
 
 /// Adds the public methods, and for one of several coordinators the methods of its peers.

@@ -4,23 +4,24 @@ use std::io::Write as _;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::HistoryPosition;
 use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_runs::RunHistory;
 use dagmar_storage::{SharedStore, files};
 use tokio::runtime::Runtime;
 
 use super::spawn_error;
 use crate::auth::authority::CertificateAuthority;
-use crate::background::archive_mirror::ArchiveMirror;
+use crate::history::store::SegmentStore;
 use crate::raft::backup;
 use crate::raft::restore::{self, FinishedRuns, RestoreSummary};
 use crate::raft::store::LocalLogStore;
 
 /// The temporary name of a downloaded backup in the data directory.
 const DOWNLOADED_BACKUP_FILE: &str = "backup";
-/// Marks a new log that has not been compared with the ended runs of a store yet.
+/// Marks a new log that has not been compared with the ended runs of a store yet. It has the
+/// position of the history in the backup.
 const RECONCILE_MARKER_FILE: &str = "restored";
 
 /// Refuses to create a new CA for an old state: nobody could authenticate any more.
@@ -55,36 +56,37 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
                 backup::newest(&store).await?.ok_or_else(|| no_backup_error(source))?;
             store.get_file(&name, &file).await.map(|()| created_at)
         })?;
-        let restored =
-            restore::from_backup(&file, &log, &fetch_finished_runs(&store, data_dir, &runtime)?)?;
+        let restored = restore::from_backup(&file, &log, &finished_runs(&store, &runtime, None))?;
         // The contents are in the log now.
         let _ = std::fs::remove_file(&file);
         (restored, Some(created_at))
     } else {
         let restored = restore::from_backup(Path::new(source), &log, &FinishedRuns::default())?;
-        defer_reconciliation(data_dir)?;
+        defer_reconciliation(data_dir, &restored)?;
         (restored, None)
     };
     let since = created_at.map_or("after the backup was taken".to_owned(), format_after);
     print_summary(&restored, &format!("only changes made {since} are lost"))
 }
 
-/// Fetches the ended runs of a store.
-fn fetch_finished_runs(
+fn finished_runs(
     store: &SharedStore,
-    data_dir: &Path,
     runtime: &Runtime,
-) -> Result<FinishedRuns, Error> {
-    let history = RunHistory::at(data_dir);
-    let mirror = ArchiveMirror::new(store.clone(), history.clone(), runtime.handle().clone(), None);
-    mirror.fetch_missing()?;
-    let archived = history.list()?.runs;
-    Ok(FinishedRuns { archived, removed: mirror.removals()? })
+    since: Option<HistoryPosition>,
+) -> FinishedRuns {
+    FinishedRuns { store: Some(SegmentStore::new(store.clone(), runtime.handle().clone())), since }
 }
 
 /// Defers the comparison to the first start, which has the store's URL and credentials.
-fn defer_reconciliation(data_dir: &Path) -> Result<(), Error> {
-    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), b"")
+fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
+    let earlier = deferred_position(data_dir)?.unwrap_or(restored.history_position);
+    let position = earlier.min(restored.history_position).to_string();
+    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), position.as_bytes())
+}
+
+fn deferred_position(data_dir: &Path) -> Result<Option<HistoryPosition>, Error> {
+    let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
+    Ok(bytes.map(|it| HistoryPosition(String::from_utf8_lossy(&it).parse().unwrap_or_default())))
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
@@ -95,16 +97,11 @@ pub fn reconcile_with_store(
     runtime: &Runtime,
 ) -> Result<(), Error> {
     let (marker, log) = (data_dir.join(RECONCILE_MARKER_FILE), data_dir.join("log"));
-    if !marker.exists() {
-        return Ok(());
-    }
+    let Some(since) = deferred_position(data_dir)? else { return Ok(()) };
     if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
-        let restored = restore::from_survivor(
-            &log,
-            &old_log,
-            &fetch_finished_runs(store, data_dir, runtime)?,
-        )?;
+        let restored =
+            restore::from_survivor(&log, &old_log, &finished_runs(store, runtime, Some(since)))?;
         tracing::info!(
             live_runs = restored.live_runs,
             "reconciled the backup with the archived runs in the store"
@@ -160,7 +157,7 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
     }
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
     let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
-    defer_reconciliation(data_dir)?;
+    defer_reconciliation(data_dir, &restored)?;
     let until = restored.last_time.map_or("after its last entry".to_owned(), format_after);
     let lost =
         format!("changes made by the other coordinators {until} may be lost; the old log is in");

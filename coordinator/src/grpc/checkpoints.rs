@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dagmar_common::error::Error;
@@ -61,7 +61,17 @@ fn append_to_history(store: &BlobStore, run: &str, listing: Digest) -> Result<()
 
 /// All listings ever recorded for a run.
 pub fn history(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
-    let text = files::read_if_exists(&history_file(store, run.as_str()))?.unwrap_or_default();
+    read_history(&history_file(store, run.as_str()))
+}
+
+/// All listings ever recorded for any run.
+pub fn all_histories(store: &BlobStore) -> Result<Vec<Digest>, Error> {
+    let files = fs::read_dir(history_dir(store)).into_iter().flatten().flatten();
+    Ok(files.map(|file| read_history(&file.path())).collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+fn read_history(path: &Path) -> Result<Vec<Digest>, Error> {
+    let text = files::read_if_exists(path)?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 

@@ -24,6 +24,7 @@ use dagmar_runs::RunLaunch;
 use dagmar_runs::steps::RunScan;
 
 use super::explain::{self, Liveness, LockHolders};
+use crate::history::ClusterHistory;
 use crate::live_runs::{
     LiveRuns, change_streams, check_reply, leader_changed_error, log_streams, no_such_run,
     progress_of, refusal_error, run_log_of, summary,
@@ -98,11 +99,7 @@ impl LiveRuns {
         generation: u32,
         steps: &[u8],
     ) -> Result<RunId, Error> {
-        self.stage_and_propose(submission, |submit| {
-            let steps = self.stage_payload(StagedPart::Steps, steps)?;
-            let import = |steps| Command::Import(Box::new(ImportRun { submit, generation, steps }));
-            Ok(steps.map(import))
-        })
+        self.stage_and_propose(submission, Some((generation, steps)), None)
     }
 
     /// Staged parts are consumed by the first submission that names them. Another client's
@@ -110,7 +107,8 @@ impl LiveRuns {
     fn stage_and_propose(
         &self,
         submission: &Submission,
-        command: impl Fn(SubmitRun) -> Result<Option<Command>, Error>,
+        import: Option<(u32, &[u8])>,
+        history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
         let mut context = submission.context.clone();
         // Only a submission of this process itself has no submitter yet.
@@ -122,7 +120,8 @@ impl LiveRuns {
             let graph = self.stage_payload(StagedPart::Graph, &submission.graph)?;
             let parameters = self.stage_payload(StagedPart::Parameters, &bytes)?;
             let (Some(graph), Some(parameters)) = (graph, parameters) else { continue };
-            let Some(command) = command(SubmitRun {
+            let lookup = history.map(|it| it.lookup(&submission.run, submission.is_id_generated));
+            let submit = SubmitRun {
                 request: submission.request,
                 run: submission.run.clone(),
                 is_generated_id: submission.is_id_generated,
@@ -130,13 +129,23 @@ impl LiveRuns {
                 graph,
                 parameters,
                 context: context.clone(),
-            })?
-            else {
-                continue;
+                history: lookup.transpose()?.unwrap_or_default(),
+            };
+            let command = match import {
+                None => Command::Submit(submit),
+                Some((generation, steps)) => {
+                    let Some(steps) = self.stage_payload(StagedPart::Steps, steps)? else {
+                        continue;
+                    };
+                    Command::Import(Box::new(ImportRun { submit, generation, steps }))
+                }
             };
             match self.propose_with_retries(&command)? {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
+                Reply::Refused(Refusal::StaleHistory) => {
+                    history.map_or(Ok(()), ClusterHistory::catch_up)?;
+                }
                 reply => {
                     check_reply(reply)?;
                     let message = "unexpected reply to a submission";
@@ -148,16 +157,18 @@ impl LiveRuns {
     }
 
     pub fn submit(&self, submission: Submission) -> Result<RunId, Error> {
-        self.stage_and_propose(&submission, |submit| Ok(Some(Command::Submit(submit))))
+        self.stage_and_propose(&submission, None, None)
     }
 
-    /// Writes a submit or an import command to the log, and returns the name of the run.
-    pub fn launch(&self, launch: &RunLaunch) -> Result<RunId, Error> {
-        match &launch.import {
-            None => self
-                .stage_and_propose(&launch.submission, |submit| Ok(Some(Command::Submit(submit)))),
-            Some(import) => self.import(&launch.submission, import.generation, &import.steps),
-        }
+    /// Writes a submit or an import command to the log, and returns the name of the run. The
+    /// log of a local run has no `history`: its directory reserves its name.
+    pub fn launch(
+        &self,
+        launch: &RunLaunch,
+        history: Option<&ClusterHistory>,
+    ) -> Result<RunId, Error> {
+        let import = launch.import.as_ref().map(|import| (import.generation, &*import.steps));
+        self.stage_and_propose(&launch.submission, import, history)
     }
 
     /// Names the steps of a run that no current worker can run, and its undefined pools.

@@ -78,7 +78,8 @@ impl InterruptedRuns {
 
 impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone_run(run);
+        let runs = std::slice::from_ref(run);
+        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone_runs(runs);
         let mut run_log = run_log_of(copy, self.running_trials.clone(), run)?;
         run_log.record.hold = Some(RunHold::Interrupted);
         Ok(run_log)

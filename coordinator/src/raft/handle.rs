@@ -40,7 +40,7 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(StateRead),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
-    CopyRun(RunId, Box<dyn FnOnce(State) + Send>),
+    CopyRuns(Vec<RunId>, Box<dyn FnOnce(State) + Send>),
     /// The last field dangles once the [`Subscription`] is dropped.
     Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
     /// The write with this token is durable.
@@ -240,15 +240,15 @@ impl DriverHandle {
         result.downcast().map(|result| *result).map_err(|_| DriverStopped)
     }
 
-    /// Copies one run (copy-on-write) for slow reads, along with the attempts that have started.
-    pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), DriverStopped> {
+    /// Copies runs (copy-on-write) for slow reads, along with the attempts that have started.
+    pub fn copy_of_runs(&self, runs: Vec<RunId>) -> Result<(State, RunningTrials), DriverStopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
         let running_trials =
             self.read_with_running_trials(|_, running_trials| running_trials.clone())?;
         let (sender, copy) = bounded(1);
         // The client may have gone away meanwhile.
         let callback = move |copy: State| drop(sender.send(Box::new(copy)));
-        self.send(DriverInput::CopyRun(run.clone(), Box::new(callback)))?;
+        self.send(DriverInput::CopyRuns(runs, Box::new(callback)))?;
         Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
     }
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{ClusterId, LogIndex, RequestId, RunId};
-use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::ids::{ClusterId, HistoryPosition, LogIndex, RequestId, RunId};
+use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
@@ -13,8 +13,10 @@ use dagmar_coordinator_core::effect::ApplyOutput;
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, PersistRequest, SnapshotMeta, WriteToken};
+use dagmar_runs::history::segment::EntryKind;
 use dagmar_storage::prerelease;
 
+use crate::history::store::{SegmentStore, position_of};
 use crate::raft::driver::snapshotting;
 use crate::raft::open::{random_u128, read_only};
 use crate::raft::peers::{replica_id_of, storage_id};
@@ -24,17 +26,25 @@ use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may have run";
 
-/// The runs that the old cluster is known to have finished, including those after its backup.
+/// Where to find the runs that the old cluster has finished or removed after its backup.
 #[derive(Default)]
 pub struct FinishedRuns {
-    pub archived: Vec<RunSummary>,
-    /// Runs that were removed on request, with their generations.
-    pub removed: Vec<(RunId, u32)>,
+    pub store: Option<SegmentStore>,
+    /// The position of the backup, if the state has been restored before and no longer has it.
+    pub since: Option<HistoryPosition>,
+}
+
+struct FinishedRun {
+    run: RunId,
+    generation: u32,
+    status: RunStatus,
 }
 
 /// A summary of the restored state.
 pub struct RestoreSummary {
     pub live_runs: usize,
+    /// The position that the state had before it was restored.
+    pub history_position: HistoryPosition,
     /// Paused runs, each with the steps that may have run and must not run twice.
     pub paused: Vec<(RunId, Vec<String>)>,
     /// The last entry of the old log that is known.
@@ -57,6 +67,7 @@ pub fn from_backup(
             .at(file.display().to_string())
             .with_detail(error.to_string())
     })?;
+    let finished = finished.among_runs_of(&state)?;
     create_log(state, None, log_dir, finished)
 }
 
@@ -74,6 +85,8 @@ pub fn from_survivor(
         last_time = Some(batch.wall);
         state.apply(position, batch, &mut applied);
     }
+    // Before anything changes, since the store may be unreachable.
+    let finished = finished.among_runs_of(&state)?;
     fs::rename(log_dir, old_log_dir).map_err(|error| Error::storage("rename", log_dir, &error))?;
     create_log(state, last_time, log_dir, finished)
 }
@@ -84,7 +97,7 @@ fn create_log(
     mut state: State,
     last_time: Option<WallTime>,
     log_dir: &Path,
-    finished: &FinishedRuns,
+    finished: Vec<FinishedRun>,
 ) -> Result<RestoreSummary, Error> {
     let storage = storage_id(log_dir)?;
     let cluster = ClusterId(random_u128().map_err(|error| restore_error(&error))?);
@@ -93,7 +106,11 @@ fn create_log(
     let drained = draining_workers(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
     state.skip_fences_until(clock::wall());
-    finished.apply_to(&mut state);
+    let history_position = state.history_position();
+    state.skip_history_until(clock::wall());
+    for FinishedRun { run, generation, status } in finished {
+        state.mark_archived_after_backup(&run, generation, status);
+    }
     let mut commands = Vec::new();
     for hello in drained {
         let worker = state.scoped_worker_id(hello.worker);
@@ -108,7 +125,8 @@ fn create_log(
     }
     let LogPosition { index, term } = apply(&mut state, commands);
     let live = state.runs().filter(|run| run.status() == RunStatus::Running);
-    let restored = RestoreSummary { live_runs: live.count(), paused, last_index, last_time };
+    let restored =
+        RestoreSummary { live_runs: live.count(), history_position, paused, last_index, last_time };
     let membership = Membership { voters: vec![owner.replica], learners: Vec::new() };
     let base = SnapshotMeta { index, term, membership };
     let snapshots = Box::new(LocalSnapshots::new(log_dir, cluster));
@@ -149,19 +167,29 @@ fn draining_workers(state: &State) -> Vec<WorkerHello> {
 }
 
 impl FinishedRuns {
-    fn apply_to(&self, state: &mut State) {
-        for run in &self.archived {
-            let times = (run.submitted_at, run.ended_at.unwrap_or(run.submitted_at));
-            state.mark_archived_after_backup((&run.run_id, run.generation), run.status, times);
+    /// Reads only the segments that are newer than the backup, however long the history is.
+    fn among_runs_of(&self, state: &State) -> Result<Vec<FinishedRun>, Error> {
+        let Some(store) = &self.store else { return Ok(Vec::new()) };
+        let (since, mut finished) = (self.since.or(Some(state.history_position())), Vec::new());
+        for segment in store.list()?.iter().filter(|segment| position_of(segment) >= since) {
+            let entries = match store.contents(segment) {
+                Err(error) if error.code == Code::Damaged => {
+                    tracing::warn!("some finished runs may run again: {error}");
+                    continue;
+                }
+                entries => entries?,
+            };
+            for entry in entries.into_iter().filter(|it| state.find_run(&it.run).is_some()) {
+                let status = match entry.kind {
+                    EntryKind::Archive { run, .. } => run.summary.status,
+                    // The status of a removed run is no longer known.
+                    EntryKind::Removal(_) => RunStatus::Cancelled,
+                    EntryKind::Output(_) | EntryKind::OutputComplete => continue,
+                };
+                finished.push(FinishedRun { run: entry.run, generation: entry.generation, status });
+            }
         }
-        for (run, generation) in &self.removed {
-            // The status and times of a removed run are no longer known.
-            state.mark_archived_after_backup(
-                (run, *generation),
-                RunStatus::Cancelled,
-                Default::default(),
-            );
-        }
+        Ok(finished)
     }
 }
 

@@ -1,6 +1,5 @@
 //! The catalog of a directory, and deletion of runs and blobs.
 
-use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io;
@@ -11,11 +10,10 @@ use std::time::{Duration, SystemTime};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, blobs, index};
+use dagmar_runs::{Retention, RunFootprint, blobs};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
 use dagmar_worker::stages::spare_inputs_dir;
@@ -92,14 +90,9 @@ impl Retention for StandaloneBackend {
         archiving::clean_up(&self.project)
     }
 
-    fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
-        self.summaries()
-    }
-
-    fn unreadable_runs(&self) -> Result<Vec<String>, Error> {
-        let damage = RefCell::new(Vec::new());
-        self.scan(None, |message| damage.borrow_mut().push(message.to_owned()))?;
-        Ok(damage.into_inner())
+    fn unreadable_live_runs(&self) -> Result<Vec<String>, Error> {
+        let runs = self.unarchived()?.into_iter();
+        Ok(runs.filter_map(|(_, presence)| Some(presence.err()?.message)).collect())
     }
 
     fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
@@ -107,12 +100,7 @@ impl Retention for StandaloneBackend {
             Some(RunPresence::Ended) => Ok(true),
             Some(_) if self.is_archived(run) => Ok(true),
             Some(_) => Err(not_ended_error(run)),
-            // Its archive may have been deleted by hand.
-            None => {
-                let indexed = index::read(&self.project.history())?.runs;
-                let is_indexed = indexed.iter().any(|summary| summary.run_id == *run);
-                if is_indexed { Ok(false) } else { Err(not_found(run)) }
-            }
+            None => Err(not_found(run)),
         }
     }
 
@@ -121,6 +109,11 @@ impl Retention for StandaloneBackend {
             .into_iter()
             .map(|(_, listing)| listing)
             .collect())
+    }
+
+    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
+        let runs = live_directory::runs_with_checkpoints(&self.project);
+        Ok(runs.iter().map(|run| self.checkpoints_of(run)).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     fn follow_roots(
@@ -199,7 +192,9 @@ impl Retention for StandaloneBackend {
         _deleted: &[Digest],
     ) -> Result<(), Error> {
         runs.iter().for_each(|run| live_directory::remove_checkpoints(&self.project, run));
-        self.remove_derived_files()
+        self.remove_derived_files()?;
+        // The archives go last: after a crash they still say what else has to be deleted.
+        self.project.history().remove(runs)
     }
 
     fn finish_collection(&self, _deleted: &[Digest]) -> Result<(), Error> {

@@ -16,8 +16,9 @@ use dagmar_common::record::{NodeRecord, NodeStatus, Submission};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_daemon::clock;
+use dagmar_runs::RunHistory;
+use dagmar_runs::history::segment::HistorySegmentWriter;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::log_segments::segment_path;
 
@@ -162,12 +163,6 @@ impl ExportedRun {
     pub fn finalize(&self) -> Result<CompletedRun, Error> {
         let run = &self.submission.run;
         let mut records = StepRecords::fetch(&self.store, run)?;
-        let mirror = ArchiveMirror::new(
-            self.store.shared.clone(),
-            self.project.history(),
-            self.store.handle(),
-            None,
-        );
         let mut is_stopped = false;
         let completion = loop {
             let graph = self.graph.clone();
@@ -199,7 +194,10 @@ impl ExportedRun {
                 is_stopped = true;
             }
         };
-        mirror.upload(&completion.summary)?;
+        let archive = self.project.history().open(run, completion.summary.generation)?;
+        let mut writer = HistorySegmentWriter::new_in(self.project.state_dir())?;
+        writer.add_archive(false, |put| archive.copy_files(put))?;
+        self.store.segments().upload(&writer.finish()?, Default::default())?;
         Ok(completion)
     }
 

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::blobs;
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::Runtime;
 
 #[derive(Clone)]
 pub struct ExportStore {
@@ -30,6 +31,11 @@ impl ExportStore {
     /// Blocks on a request to the shared store.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
+    }
+
+    /// The finished runs in the shared store.
+    pub fn segments(&self) -> SegmentStore {
+        SegmentStore::new(self.shared.clone(), self.runtime.handle().clone())
     }
 
     /// Creates an empty object, whose name is its only content.
@@ -57,10 +63,6 @@ impl ExportStore {
         let (digest, _) = writer.add_file(path)?;
         writer.commit()?;
         self.block_on(self.shared.upload(&self.cache, &[digest])).map(|()| digest)
-    }
-
-    pub fn handle(&self) -> Handle {
-        self.runtime.handle().clone()
     }
 
     /// Downloads the blobs that are not cached yet.

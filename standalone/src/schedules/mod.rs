@@ -20,10 +20,11 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::RunSummary;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_compiler::CompiledPipeline;
-use dagmar_runs::index;
+use dagmar_runs::RunHistory;
 use dagmar_storage::files;
 use dagmar_submission::in_place_snapshot::SnapshotLimits;
 use serde::{Deserialize, Serialize};
@@ -228,8 +229,9 @@ impl LocalSchedule {
     fn last_run(&self) -> Option<RunSummary> {
         let state = self.environment.get("DAGMAR_DIR");
         let project = Project::with_state(&self.directory, state.map(String::as_str));
-        let runs = index::read(&project.history()).ok()?.runs;
-        runs.into_iter().rev().find(|run| run.tag == TAG && run.pipeline == self.pipeline)
+        let (tag, pipeline) = (TAG.to_owned(), self.pipeline.clone());
+        let query = ListRunsQuery { tag, pipeline, ..ListRunsQuery::default() };
+        project.history().indexed().ok()?.index.all(query).next()?.ok()
     }
 }
 

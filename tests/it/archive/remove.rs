@@ -216,9 +216,8 @@ steps:
     let output = cluster.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(cluster.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
-    let stored = cluster.project.path("d/store/output");
     wait_until("the store has the output", || {
-        (stored.exists() && contains_text(&stored, b"PERSON-ANNA")).then_some(())
+        cluster.project.contains("d/store/history", "said PERSON-ANNA").then_some(())
     });
     let orphan_dir = cluster.project.path("d/store/blobs/aa");
     fs::create_dir_all(&orphan_dir).expect("the directory is writable");

@@ -28,9 +28,9 @@ fn a_single_coordinator_is_restored_from_its_store() {
     }
     assert_success(cluster.dagmar(&["approve", "ended/ask"]));
     assert_success(cluster.dagmar(&["wait", "ended"]));
+    wait_until("the output is stored", || store.contains("history", "said in ended").then_some(()));
     // A name with `#` is an incomplete file.
     let newest = |dir| store.list(dir).into_iter().filter(|it| !it.contains('#')).max();
-    wait_until("the output is stored", || newest("output/ended"));
     // A backup that is being written may be older than the runs; the one after it is not.
     for change in [&["pause", "live"], &["resume", "live"]] {
         let before = newest("backups");

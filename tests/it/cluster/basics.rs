@@ -43,6 +43,8 @@ steps:
 #[test]
 fn output_lost_with_a_worker_is_reported_as_missing() {
     let mut cluster = Cluster::with("steps:\n  one: {command: 'echo said'}\n");
+    // The archive would have a copy of the output.
+    cluster.project.write("c/history", "no directory");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
     Cluster::kill(&mut cluster.worker);

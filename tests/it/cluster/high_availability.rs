@@ -72,7 +72,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
         found.expect("it exists")["id"].clone()
     };
     let old = id(&third);
-    let is_stored = || cluster.project.list("d/store/output/a").iter().any(|it| !it.contains('#'));
+    let is_stored = || cluster.project.contains("d/store/history", "said\n");
     wait_until("the output is in the store", || is_stored().then_some(()));
     cluster.dev(&["kill", "worker-1"]);
     let user = rustix::process::geteuid().as_raw().to_string();

@@ -40,7 +40,7 @@ fn status(cluster: &Cluster, run: &str, step: &str) -> serde_json::Value {
 }
 
 fn is_archived(project: &TestProject, run: &str) -> bool {
-    project.path(&format!("c/runs/{run}/0/manifest")).exists()
+    project.contains("c/history", run)
 }
 
 /// Lets another run pass all queues of the coordinator, behind the work for earlier runs.
@@ -103,16 +103,13 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
 }
 
 #[test]
-fn a_run_that_cannot_be_archived_stays_in_the_state_and_blocks_no_other() {
+fn a_run_that_cannot_be_archived_stays_in_the_state() {
     let cluster = Cluster::with(PIPELINE);
-    run_another(&cluster, "first");
-    // A file where the directory of the new archive belongs.
-    std::fs::create_dir(cluster.project.path("c/runs/bad")).expect("the directory is writable");
-    cluster.project.write("c/runs/bad/.0.new", "");
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "bad"]).code, Some(0));
-    run_another(&cluster, "second");
-    assert!(!is_archived(&cluster.project, "bad"));
-    assert_eq!(status(&cluster, "bad", "b"), "SUCCESS");
-    cluster.project.remove("c/runs/bad/.0.new");
-    wait_until("the run is archived", || is_archived(&cluster.project, "bad").then_some(()));
+    cluster.project.write("c/history", "no directory");
+    for run in ["first", "second"] {
+        assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(0));
+    }
+    assert_eq!(status(&cluster, "first", "b"), "SUCCESS");
+    cluster.project.remove("c/history");
+    wait_until("the run is archived", || is_archived(&cluster.project, "first").then_some(()));
 }

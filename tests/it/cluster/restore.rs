@@ -43,9 +43,8 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     for step in ["stays/before", "ends/before", "ends/after"] {
         retry_until_ok(&["approve", step]);
     }
-    let ended =
-        |run| cluster.project.list("d/store/ended").into_iter().find(|it| it.ends_with(run));
-    wait_until("two runs are in the store", || ended("-ends").and(ended("-later")));
+    let is_stored = |run| cluster.project.contains("d/store/history", run).then_some(());
+    wait_until("two runs are in the store", || is_stored("ends").and(is_stored("later")));
     ["coordinator-1", "coordinator-2", "coordinator-3"].iter().for_each(|it| cluster.destroy(it));
     let restore =
         |data| cluster.project.dagmar(&["coordinator", "restore", "file", "--data", data]);

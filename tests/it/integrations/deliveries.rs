@@ -52,9 +52,7 @@ fn a_failure_is_announced_while_the_store_is_down() {
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
     cluster.project.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
-    let obstacles = ["d/store/runs/first", "d/store/runs/second"];
-    fs::create_dir_all(cluster.project.path("d/store/runs")).expect("the store is writable");
-    obstacles.iter().for_each(|path| cluster.project.write(path, "no directory"));
+    cluster.project.write("d/store/history", "no directory");
     for run in ["first", "second"] {
         let output =
             cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
@@ -63,13 +61,11 @@ fn a_failure_is_announced_while_the_store_is_down() {
         cluster.dagmar(&["approve", run, "--reject"], &on);
         server.wait_for(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
-    let uploaded = || {
-        let marks = cluster.project.list("d/store/ended").into_iter();
-        marks.filter(|mark| mark.ends_with("-first") || mark.ends_with("-second")).count()
-    };
-    assert_eq!(uploaded(), 0);
-    obstacles.iter().for_each(|path| cluster.project.remove(path));
-    wait_until("both are uploaded", || (uploaded() == 2).then_some(()));
+    cluster.project.remove("d/store/history");
+    let is_uploaded = |run| cluster.project.contains("d/store/history", run);
+    wait_until("both are uploaded", || {
+        (is_uploaded("first") && is_uploaded("second")).then_some(())
+    });
     assert_eq!(server.matching(&["run.ended"]).len(), 2, "each run is announced once");
 }
 
@@ -81,8 +77,7 @@ fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
         &format!("notify = '{}'", server.url),
         &[],
     );
-    fs::create_dir_all(cluster.project.path("c/runs/first")).expect("the directory is writable");
-    cluster.project.write("c/runs/first/.0.new", "no directory");
+    cluster.project.write("c/history", "no directory");
     assert_eq!(submit(&cluster, "first", "").code, Some(0));
     server.wait_for(&["first done"]);
     // One queue delivers in order, and records a delivery before it starts the next.

@@ -87,7 +87,7 @@ fn interrupted_finalization_is_completed_from_every_step() {
             live("r");
             archive("", "0");
         }),
-        ("the line of the index is torn", &|| {
+        ("the index is torn", &|| {
             live("r");
             archive("", "0");
             index(2);
@@ -118,7 +118,9 @@ type Condition = fn(&TestProject) -> bool;
 const FINALIZATION_STEPS: [(&str, Condition); 4] = [
     ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
     ("its archive is there", |project| project.path(".dagmar/runs/r/0").exists()),
-    ("the index has a line", |project| !project.read(".dagmar/index").is_empty()),
+    ("the index is being written", |project| {
+        fs::metadata(project.path(".dagmar/index")).is_ok_and(|index| index.len() > 0)
+    }),
     ("its live directory goes away", |project| !project.path(".dagmar/live/r").exists()),
 ];
 

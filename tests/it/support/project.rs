@@ -113,6 +113,16 @@ impl TestProject {
     }
 
     /// The runs that have a live directory.
+    /// Whether a file below a directory contains the text.
+    pub fn contains(&self, dir: &str, text: &str) -> bool {
+        let entries =
+            walkdir::WalkDir::new(self.path(dir)).follow_links(true).into_iter().flatten();
+        // A name with `#` is an object that is still being written.
+        let complete = entries.filter(|entry| !entry.file_name().to_string_lossy().contains('#'));
+        let mut contents = complete.filter_map(|entry| fs::read(entry.path()).ok());
+        contents.any(|bytes| bytes.windows(text.len()).any(|part| part == text.as_bytes()))
+    }
+
     pub fn live_runs(&self) -> Vec<String> {
         self.list(".dagmar/live")
     }

@@ -113,7 +113,7 @@ impl CheckerFixture {
 
     fn archive(&mut self) {
         self.guarantee_checker.check_record(&self.state, RunNo(1), &self.lease_checker);
-        self.apply(vec![Command::Archived { run: RunId::new("run") }]);
+        self.apply(vec![Command::Archived { runs: vec![RunNo(1)] }]);
     }
 }
 

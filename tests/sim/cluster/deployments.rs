@@ -278,6 +278,7 @@ impl DeployedWorkload {
             graph: Payload::Inline(graph::encode(graph)),
             parameters: Payload::Inline(stored::encode_parameters(&submission.parameters)),
             context: submission.context.to_bytes().to_vec(),
+            history: Default::default(),
         })
     }
 }

@@ -513,10 +513,11 @@ impl ReplicaProcess {
             archiving.into_iter().partition(|(at, _)| *at <= env.now);
         self.archiving = later;
         for (_, run) in due {
-            let Some(view) = self.member.state().run(run) else { continue };
-            let id = view.run_id().clone();
+            if self.member.state().run(run).is_none() {
+                continue;
+            }
             env.guarantee_checker.check_record(self.member.state(), run, &env.lease_checker);
-            self.member.propose(Command::Archived { run: id }, None);
+            self.member.propose(Command::Archived { runs: vec![run] }, None);
         }
     }
 

@@ -94,6 +94,7 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
         graph,
         parameters: Payload::Inline(stored::encode_parameters(&parameters)),
         context: Default::default(),
+        history: Default::default(),
     });
     Request { id, command, chunks }
 }

@@ -146,6 +146,7 @@ pub fn submission(
         graph: Payload::Inline(graph::encode(&graph.finish())),
         parameters: Payload::Inline(stored::encode_parameters(&no_parameters)),
         context: Default::default(),
+        history: Default::default(),
     }
 }
 

@@ -48,6 +48,7 @@ impl Bench {
             graph: self.stage(StagedPart::Graph, &graph::encode(graph)),
             parameters: self.stage(StagedPart::Parameters, &stored::encode_parameters(&parameters)),
             context: Default::default(),
+            history: Default::default(),
         }
     }
 

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use dagmar_common::context::{RunContext, TriggerKind};
-use dagmar_common::ids::{ClusterId, RunId, RunNo};
+use dagmar_common::ids::{ClusterId, RunNo};
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::RunStatus;
 
+use crate::command::SubmitRun;
 use crate::deployment::{
     AdmittedRun, PipelineRefusal, PipelineRun, TriggerEvent, UnassignedSuccess,
 };
@@ -20,7 +21,7 @@ impl State {
     /// Refuses a submission with a ticket unless that due run may start now.
     pub(super) fn check_ticket(
         &mut self,
-        run: &RunId,
+        submit: &SubmitRun,
         context: &RunContext,
     ) -> Result<(), Refusal> {
         let Some(deployment) = &context.deployment else { return Ok(()) };
@@ -30,7 +31,7 @@ impl State {
             pipeline.current == deployment.version
                 && pipeline.startable().any(|due| due.ticket == ticket)
         });
-        if is_due && !self.drop_if_fulfilled(run, context, ticket) {
+        if is_due && !self.drop_if_fulfilled(submit, context, ticket) {
             return Ok(());
         }
         Err(Refusal::Pipeline(PipelineRefusal::NotDue))
@@ -47,13 +48,17 @@ impl State {
 
     /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
     /// ended after the backup from which this state was restored.
-    fn drop_if_fulfilled(&mut self, id: &RunId, context: &RunContext, ticket: u64) -> bool {
+    fn drop_if_fulfilled(&mut self, submit: &SubmitRun, context: &RunContext, ticket: u64) -> bool {
         let Some(deployment) = &context.deployment else { return false };
-        let (status, submitted) = match self.runs.by_id.get(id) {
-            None => return false,
-            Some(RunLocation::Live(slot)) => (RunStatus::Running, self.runs.get(*slot).submitted),
-            Some(RunLocation::Archived(index)) => {
-                let summary = self.runs.summaries.get(*index);
+        let id = &submit.run;
+        let (status, submitted) = match (self.runs.by_id.get(id), submit.history.run) {
+            (None, None) => return false,
+            (None, Some(archived)) => archived,
+            (Some(RunLocation::Live(slot)), _) => {
+                (RunStatus::Running, self.runs.get(*slot).submitted)
+            }
+            (Some(RunLocation::Archived(row)), _) => {
+                let summary = self.runs.archived.summary(*row);
                 (summary.status, summary.submitted)
             }
         };

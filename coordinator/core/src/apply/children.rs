@@ -75,7 +75,7 @@ impl State {
             for (row, wait) in &run.waits {
                 let location = wait.child.as_ref().and_then(|(_, id)| self.runs.by_id.get(id));
                 if let Some(RunLocation::Archived(index)) = location {
-                    ended.push((slot, *row, self.runs.summaries.get(*index).status));
+                    ended.push((slot, *row, self.runs.archived.summary(*index).status));
                 }
             }
         }

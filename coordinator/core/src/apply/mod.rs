@@ -42,7 +42,8 @@ impl State {
         // 2. Advance log time; it never goes back.
         self.time = self.time.max(batch.at);
         let entry = EntryContext { index: position.index, now: self.time, wall: batch.wall };
-        self.requests.expire(self.time, self.ruleset.request_dedup_ttl);
+        let (ttl, kept) = (self.ruleset.request_dedup_ttl, self.ruleset.request_dedup_count);
+        self.requests.expire(self.time, ttl, kept);
         self.staging.expire(self.time, self.ruleset.request_dedup_ttl);
         self.runs.drop_archived();
         // 3. Apply the commands in order.
@@ -112,7 +113,7 @@ impl State {
                 *units += returned.len() as u32;
                 self.on_returned(entry, (worker, incarnation), returned, out)
             }
-            Command::Archived { run } => self.on_archived(&run),
+            Command::Archived { runs } => self.on_archived(&runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
             Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),
             Command::Restored { cluster } => self.on_restored(entry, cluster, units, out),

@@ -2,12 +2,12 @@
 //! the backup.
 
 use dagmar_common::graph::{Graph, NodeKind};
-use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
 use crate::state::timer::TimerEvent;
-use crate::state::{ArchivedRunSummary, RunLocation, State};
+use crate::state::{RunLocation, State};
 
 /// An upper bound on the average number of leases that a cluster grants per second.
 const FENCES_PER_SECOND: u64 = 1 << 16;
@@ -19,30 +19,24 @@ impl State {
         self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_PER_SECOND;
     }
 
-    /// Records that the old cluster archived this generation of a run: it does not run again, and
-    /// its id is taken. Only for a state that is not replicated yet and whose leases `Restored` has
-    /// just ended.
-    pub fn mark_archived_after_backup(
-        &mut self,
-        (run, generation): (&RunId, u32),
-        status: RunStatus,
-        (submitted, ended): (WallTime, WallTime),
-    ) {
-        match self.runs.by_id.get(run).copied() {
-            Some(RunLocation::Live(slot)) if self.runs.get(slot).generation <= generation => {
-                let row = self.runs.get_mut(slot);
-                (row.status, row.ended) = (status, Some(ended));
-                self.abandon(slot);
-            }
-            Some(_) => {}
-            None => {
-                self.last_run = RunNo(self.last_run.0 + 1);
-                let (number, run_id, last_index) = (self.last_run, run.clone(), self.last_applied);
-                let summary =
-                    ArchivedRunSummary { number, run_id, status, submitted, ended, last_index };
-                let index = self.runs.summaries.push(summary);
-                self.runs.by_id.insert(run.clone(), RunLocation::Archived(index));
-            }
+    /// Makes every earlier index of the history stale, since the old cluster may have archived runs
+    /// that this state has never had. Only for a state that is not replicated yet.
+    pub fn skip_history_until(&mut self, now: WallTime) {
+        let archived = &mut self.runs.archived;
+        // No cluster changes its history once every microsecond.
+        archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
+        archived.forgotten = archived.position;
+    }
+
+    /// Records that the old cluster archived this generation of a run, which then does not run
+    /// again. Only for a state that is not replicated yet and whose leases `Restored` has just
+    /// ended.
+    pub fn mark_archived_after_backup(&mut self, run: &RunId, generation: u32, status: RunStatus) {
+        if let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run)
+            && self.runs.get(slot).generation <= generation
+        {
+            self.runs.get_mut(slot).status = status;
+            self.abandon(slot);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
 
 use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::EntryContext;
@@ -64,7 +64,7 @@ impl State {
         let ended = |status| Err(Refusal::RunEnded { run: run.clone(), status });
         match self.runs.by_id.get(run) {
             None => Err(Refusal::NoSuchRun { run: run.clone() }),
-            Some(RunLocation::Archived(index)) => ended(self.runs.summaries.get(*index).status),
+            Some(RunLocation::Archived(row)) => ended(self.runs.archived.summary(*row).status),
             Some(RunLocation::Live(slot)) => match self.runs.get(*slot) {
                 row if row.is_live() => Ok(*slot),
                 row => ended(row.status),
@@ -95,19 +95,18 @@ impl State {
         }
     }
 
-    pub(super) fn on_archived(&mut self, run: &RunId) -> Reply {
-        match self.runs.by_id.get(run) {
-            None => Reply::Refused(Refusal::NoSuchRun { run: run.clone() }),
-            Some(RunLocation::Archived(_)) => Reply::Done,
-            Some(RunLocation::Live(slot)) if self.runs.get(*slot).is_live() => Reply::Dropped,
-            Some(RunLocation::Live(slot)) => {
-                let slot = *slot;
+    pub(super) fn on_archived(&mut self, runs: &[RunNo]) -> Reply {
+        self.runs.archived.position.0 += 1;
+        for run in runs {
+            let Some(slot) = self.runs.slot(*run) else { continue };
+            if !self.runs.get(slot).is_live() {
                 self.touched.retain(|touched| *touched != slot);
                 self.remove_from_classes(slot);
                 self.runs.archive(slot);
-                Reply::Done
             }
         }
+        self.runs.forget_archived(self.ruleset.archived_summaries);
+        Reply::Created(self.runs.archived.position.0)
     }
 
     /// Removes the run from every scheduling class.

@@ -66,8 +66,12 @@ impl State {
             };
         }
         let reply = operation(self);
-        // Such a request may be repeated under the same id once the payload is staged and checked.
-        if !matches!(reply, Reply::RetryLater | Reply::Refused(Refusal::NotStaged)) {
+        // Such a request is repeated under the same id once the obstacle is gone.
+        let is_temporary = matches!(
+            reply,
+            Reply::RetryLater | Reply::Refused(Refusal::NotStaged | Refusal::StaleHistory)
+        );
+        if !is_temporary {
             self.requests.insert(entry.now, request, content, reply.clone());
         }
         reply
@@ -87,7 +91,10 @@ impl State {
         if generation == 0 {
             self.check_idempotency_key(&context.fields)?;
         }
-        self.check_ticket(&submit.run, &context.fields)?;
+        if submit.history.position < self.runs.archived.forgotten {
+            return Err(Refusal::StaleHistory);
+        }
+        self.check_ticket(&submit, &context.fields)?;
         let parent = self.find_parent(&context.fields, generation)?;
         let id = self.free_run_id(&submit, generation)?;
         self.require_staged(&submit.graph, StagedPart::Graph)?;
@@ -135,7 +142,7 @@ impl State {
             return Err(Refusal::InvalidParameters { reason });
         }
         let is_free = match self.runs.by_id.get(requested) {
-            None => true,
+            None => generation > 0 || submit.history.run.is_none(),
             Some(RunLocation::Archived(_)) => generation > 0,
             Some(RunLocation::Live(_)) => false,
         };
@@ -145,9 +152,10 @@ impl State {
         if !submit.is_generated_id {
             return Err(Refusal::RunIdTaken { run: requested.clone() });
         }
-        // The run's own number is free unless somebody explicitly chose that id.
-        let suffixes =
-            (2..2 + u64::from(self.ruleset.run_id_suffixes)).chain([self.last_run.0 + 1]);
+        let first = submit.history.last_suffix.max(1).saturating_add(1);
+        let end = first.saturating_add(self.ruleset.run_id_suffixes.into());
+        // No run in the state has the new run's number, unless somebody chose that id.
+        let suffixes = (first..end).chain([first.saturating_add(self.last_run.0)]);
         let suffixed = suffixes.map(|number| RunId::new(&format!("{requested}-{number}")));
         let mut free = suffixed.filter(|name| {
             name.as_str().len() <= bytes_max as usize && !self.runs.by_id.contains_key(name)

@@ -245,6 +245,7 @@ fn submission(steps: u32) -> SubmitRun {
         graph: Payload::Inline(graph::encode(&graph.finish())),
         parameters: Payload::Inline(stored::encode_parameters(&[])),
         context: Default::default(),
+        history: Default::default(),
     }
 }
 

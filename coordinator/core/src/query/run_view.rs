@@ -17,9 +17,10 @@ use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
 use super::{NodeRecords, RunningTrials};
+use crate::state::archived::ArchivedRunSummary;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{RunRow, StopReason};
-use crate::state::{ArchivedRunSummary, RunLocation, State};
+use crate::state::{RunLocation, State};
 
 /// The search for nested maps visits at most this many frames, whatever the size of the run.
 const FRAMES_SEARCHED_MAX: usize = 4_096;
@@ -49,22 +50,17 @@ impl State {
         }
     }
 
-    /// Finds the summary of an archived run.
+    /// Finds the summary of a run that was archived recently.
     pub fn find_summary(&self, run: &RunId) -> Option<&ArchivedRunSummary> {
         match self.runs.by_id.get(run)? {
             RunLocation::Live(_) => None,
-            RunLocation::Archived(index) => Some(self.runs.summaries.get(*index)),
+            RunLocation::Archived(row) => Some(self.runs.archived.summary(*row)),
         }
     }
 
     /// The runs in the state, oldest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
         self.runs.live().map(|(_, run)| RunView { state: self, run, running: None })
-    }
-
-    /// Summaries of archived runs, in the order in which they left the state.
-    pub fn summaries(&self) -> impl Iterator<Item = &ArchivedRunSummary> {
-        self.runs.summaries.iter()
     }
 
     pub fn graph(&self, run: RunNo) -> Option<&Arc<Graph>> {

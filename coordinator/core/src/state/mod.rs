@@ -1,5 +1,6 @@
 //! The replicated state: the result of all applied entries, and nothing else.
 
+pub(crate) mod archived;
 pub(crate) mod check;
 pub(crate) mod composite;
 pub(crate) mod cow_table;
@@ -19,9 +20,11 @@ pub(crate) mod worker;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use cow_table::{Column, Freeze};
-use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
-use dagmar_common::record::RunStatus;
+use archived::{ArchivedRunSummary, RecentArchives};
+use cow_table::Column;
+use dagmar_common::ids::{
+    ClusterId, Digest, HistoryPosition, LogIndex, RunId, RunNo, WorkerId, WorkerNo,
+};
 use dagmar_common::time::{LogTime, WallTime};
 use graph::SharedGraph;
 use lease::Leases;
@@ -70,12 +73,12 @@ pub struct State {
     pub(crate) touched: Vec<u32>,
 }
 
-/// The runs in the state by slot, and the summaries of archived ones.
+/// The runs in the state by slot, and the summaries of those that left it last.
 #[derive(Debug, Default)]
 pub(crate) struct RunTable {
     pub slots: Column<Option<Box<RunRow>>, 16>,
     pub free: Vec<u32>,
-    pub summaries: Column<ArchivedRunSummary, 256>,
+    pub archived: RecentArchives,
     /// Derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: BTreeMap<RunId, RunLocation>,
@@ -87,26 +90,15 @@ pub(crate) struct RunTable {
 
 /// Pages of each column that one entry drops.
 const PAGES_DROPPED_PER_ENTRY: usize = 64;
+/// More than the runs that end in a typical entry, so that freeing keeps up with archiving.
+const RUNS_DROPPED_PER_ENTRY: usize = 64;
 
 /// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunLocation {
     Live(u32),
-    Archived(u32),
+    Archived(u64),
 }
-
-/// What the state retains of an archived run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ArchivedRunSummary {
-    pub number: RunNo,
-    pub run_id: RunId,
-    pub status: RunStatus,
-    pub submitted: WallTime,
-    pub ended: WallTime,
-    pub last_index: LogIndex,
-}
-
-impl Freeze for ArchivedRunSummary {}
 
 impl State {
     pub fn new() -> Self {
@@ -185,6 +177,12 @@ impl State {
     /// The removed members, each with the time up to which its certificates are revoked.
     pub fn revocations(&self) -> impl Iterator<Item = (&str, WallTime)> {
         self.revocations.iter().map(|(member, until)| (&**member, *until))
+    }
+
+    /// An index of the history that was complete at this position has every run that left the
+    /// state.
+    pub fn history_position(&self) -> HistoryPosition {
+        self.runs.archived.position
     }
 
     pub fn alerts(&self) -> &Alerts {
@@ -266,23 +264,34 @@ impl RunTable {
             run_id: run.id.clone(),
             status: run.status,
             submitted: run.submitted,
-            ended: run.ended.unwrap_or_default(),
-            last_index: run.last_index,
+            position: self.archived.position,
         };
-        let index = self.summaries.push(summary);
-        self.by_id.insert(run.id.clone(), RunLocation::Archived(index));
+        let row = self.archived.summaries.push(summary);
+        self.by_id.insert(run.id.clone(), RunLocation::Archived(row));
         self.pending_drop.push(*run);
+    }
+
+    /// Drops all but the newest `kept` summaries.
+    pub fn forget_archived(&mut self, kept: u32) {
+        while let Some((row, run)) = self.archived.forget_oldest(kept) {
+            // A later generation may have taken the id.
+            if self.by_id.get(&run) == Some(&RunLocation::Archived(row)) {
+                self.by_id.remove(&run);
+            }
+        }
     }
 
     /// Frees the next part of the archived runs.
     pub fn drop_archived(&mut self) {
-        let Some(run) = self.pending_drop.last_mut() else { return };
-        if run.drop_pages(PAGES_DROPPED_PER_ENTRY) {
-            return;
+        for _ in 0..RUNS_DROPPED_PER_ENTRY {
+            let Some(run) = self.pending_drop.last_mut() else { return };
+            if run.drop_pages(PAGES_DROPPED_PER_ENTRY) {
+                return;
+            }
+            let digest = run.graph.digest;
+            self.pending_drop.pop();
+            self.remove_graph_if_unused(digest);
         }
-        let digest = run.graph.digest;
-        self.pending_drop.pop();
-        self.remove_graph_if_unused(digest);
     }
 
     fn remove_graph_if_unused(&mut self, graph: Digest) {
@@ -300,8 +309,8 @@ impl RunTable {
         self.by_number.clear();
         self.by_id.clear();
         // First, because a live run may continue an archived one of the same id.
-        for (index, summary) in (0..).zip(self.summaries.iter()) {
-            self.by_id.insert(summary.run_id.clone(), RunLocation::Archived(index));
+        for (row, summary) in self.archived.summaries.iter() {
+            self.by_id.insert(summary.run_id.clone(), RunLocation::Archived(row));
         }
         for (slot, run) in (0..).zip(self.slots.iter()) {
             if let Some(run) = run {

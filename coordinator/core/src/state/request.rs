@@ -36,9 +36,9 @@ impl Requests {
         self.log.push(CompletedRequest { at: now, request, content, reply });
     }
 
-    pub fn expire(&mut self, now: LogTime, ttl: Span) {
+    pub fn expire(&mut self, now: LogTime, ttl: Span, kept: u32) {
         while let Some(oldest) = self.log.rows.first() {
-            if oldest.at + ttl > now {
+            if oldest.at + ttl > now && self.log.rows.len() <= u64::from(kept) {
                 return;
             }
             self.log.index_by_id.remove(&oldest.request);

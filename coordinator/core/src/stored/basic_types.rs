@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dagmar_common::ids::{
-    ClusterId, CompositeNo, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo,
-    SectionNo, Session, WorkerId, WorkerNo,
+    ClusterId, CompositeNo, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId,
+    RunId, RunNo, SectionNo, Session, WorkerId, WorkerNo,
 };
 use dagmar_common::time::{LogTime, Span, WallTime};
 
@@ -124,6 +124,7 @@ wrapped!(
     Fence,
     Session,
     LogIndex,
+    HistoryPosition,
     WorkerId,
     RequestId,
     RunId,

@@ -16,7 +16,7 @@ use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
 use crate::placement::pools::{PoolUsage, Pools};
 use crate::placement::{Scheduler, SchedulingClass};
-use crate::state::ArchivedRunSummary;
+use crate::state::archived::{ArchivedRunSummary, RecentArchives};
 use crate::state::composite::{
     GroupRow, ItemCursors, ItemRange, ItemsScope, MergeState, MergedValue, Phase,
 };
@@ -89,7 +89,7 @@ encoded!(DeploymentRows, PipelineRefusal);
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });
 fields!(LeaderEpoch { number, since });
 fields!(NodeCounts { waiting, active, succeeded, failed, skipped, cancelled });
-fields!(ArchivedRunSummary { number, run_id, status, submitted, ended, last_index });
+fields!(ArchivedRunSummary { number, run_id, status, submitted, position });
 fields!(NodeRow {
     status,
     failed_attempts,
@@ -594,6 +594,23 @@ impl Pack for Timers {
     }
 }
 
+impl Pack for RecentArchives {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        (self.position, self.forgotten).pack(writer);
+        writer.varint(self.summaries.len());
+        self.summaries.iter().for_each(|(_, summary)| summary.pack(writer));
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (position, forgotten) = Pack::unpack(reader)?;
+        let mut archives = RecentArchives { position, forgotten, ..RecentArchives::default() };
+        for _ in 0..reader.varint()? {
+            archives.summaries.push(Pack::unpack(reader)?);
+        }
+        Ok(archives)
+    }
+}
+
 fields!(CompletedRequest { at, request, content, reply });
 
 impl Pack for Requests {
@@ -656,6 +673,7 @@ impl Pack for Refusal {
             Refusal::RequestReused => writer.varint(7),
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
             Refusal::UnsupportedByReplicas => writer.varint(9),
+            Refusal::StaleHistory => writer.varint(12),
             Refusal::Pipeline(refusal) => (11_u8, refusal.clone()).pack(writer),
             Refusal::StepNotRetryable { path, reason } => {
                 (10_u8, (path.clone(), reason.clone())).pack(writer)
@@ -678,6 +696,7 @@ impl Pack for Refusal {
             7 => Refusal::RequestReused,
             8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },
             9 => Refusal::UnsupportedByReplicas,
+            12 => Refusal::StaleHistory,
             11 => Refusal::Pipeline(Pack::unpack(reader)?),
             10 => {
                 let (path, reason) = Pack::unpack(reader)?;

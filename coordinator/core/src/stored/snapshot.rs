@@ -25,7 +25,7 @@ impl State {
         let runs = RunTable {
             slots: self.runs.slots.freeze(),
             free: self.runs.free.clone(),
-            summaries: self.runs.summaries.freeze(),
+            archived: self.runs.archived.freeze(),
             ..RunTable::default()
         };
         FrozenState(Box::new(State {
@@ -52,10 +52,10 @@ impl State {
         }))
     }
 
-    /// Copies one run with all that its record needs, to be read on another thread. Unlike
-    /// [`State::freeze`], this costs nothing for other runs. The copy has no run if this state
-    /// lacks it, and must never apply an entry.
-    pub fn clone_run(&mut self, run: &RunId) -> State {
+    /// Copies runs with all that their records need, to be read on another thread. Unlike
+    /// [`State::freeze`], this costs nothing for other runs. The copy lacks the runs that this state
+    /// lacks, and must never apply an entry.
+    pub fn clone_runs(&mut self, runs: &[RunId]) -> State {
         let mut copy = State {
             ruleset: self.ruleset.clone(),
             cluster: self.cluster,
@@ -65,14 +65,17 @@ impl State {
             workers: self.workers.clone(),
             ..State::new()
         };
-        let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run) else { return copy };
-        let row = self.runs.get_mut(slot);
-        row.freeze();
-        let leases = self.leases.iter().filter(|(_, lease)| lease.slot == slot && lease.is_live);
-        let leases = leases.take(row.leases as usize);
-        let slot = copy.runs.add(row.clone());
-        for (fence, lease) in leases {
-            copy.leases.insert(fence, LeaseRow { slot, ..lease.clone() });
+        for run in runs {
+            let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run) else { continue };
+            let row = self.runs.get_mut(slot);
+            row.freeze();
+            let leases =
+                self.leases.iter().filter(|(_, lease)| lease.slot == slot && lease.is_live);
+            let leases = leases.take(row.leases as usize);
+            let slot = copy.runs.add(row.clone());
+            for (fence, lease) in leases {
+                copy.leases.insert(fence, LeaseRow { slot, ..lease.clone() });
+            }
         }
         copy
     }
@@ -146,7 +149,7 @@ impl Pack for State {
         pack_graphs(self, writer);
         self.runs.slots.pack(writer);
         self.runs.free.pack(writer);
-        self.runs.summaries.pack(writer);
+        self.runs.archived.pack(writer);
         self.workers.rows.pack(writer);
         self.leases.pack(writer);
         self.timers.pack(writer);
@@ -172,7 +175,7 @@ impl Pack for State {
         unpack_graphs(reader)?;
         state.runs.slots = Pack::unpack(reader)?;
         state.runs.free = Pack::unpack(reader)?;
-        state.runs.summaries = Pack::unpack(reader)?;
+        state.runs.archived = Pack::unpack(reader)?;
         state.workers.rows = Pack::unpack(reader)?;
         state.leases = Pack::unpack(reader)?;
         state.timers = Pack::unpack(reader)?;

@@ -7,8 +7,8 @@ use dagmar_common::graph::{
     AlertEvent, AlertRule, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
 };
 use dagmar_common::ids::{
-    ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
-    WorkerId,
+    ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
+    Session, Term, WorkerId,
 };
 use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
@@ -16,6 +16,7 @@ use dagmar_common::lease::{
 };
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
+use dagmar_common::record::RunStatus;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
@@ -23,8 +24,8 @@ use dagmar_common::value::Value;
 use super::*;
 use crate::State;
 use crate::command::{
-    Command, CommandBatch, ImportRun, LogPosition, NodeDecision, Payload, RetryStep, StagedPart,
-    SubmitRun, WorkerHello,
+    Command, CommandBatch, HistoryLookup, ImportRun, LogPosition, NodeDecision, Payload, RetryStep,
+    StagedPart, SubmitRun, WorkerHello,
 };
 use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
@@ -76,6 +77,11 @@ fn run_commands() -> Vec<Command> {
         graph: Payload::Inline(vec![1, 2, 3]),
         parameters: Payload::Staged(digest),
         context: Default::default(),
+        history: HistoryLookup {
+            position: HistoryPosition(8),
+            run: Some((RunStatus::Failed, WALL)),
+            last_suffix: 2,
+        },
     };
     let (request, steps) = (RequestId(4), Payload::Inline(vec![4, 5]));
     let mut commands = vec![
@@ -84,7 +90,7 @@ fn run_commands() -> Vec<Command> {
         Command::Cancel { request, run: run.clone(), reason: "r".into() },
         Command::Pause { request, run: run.clone(), by: Some("anna".to_owned()) },
         Command::RetryStep(RetryStep { request, run: run.clone(), path: "map.3".to_owned() }),
-        Command::Archived { run },
+        Command::Archived { runs: vec![RunNo(5)] },
     ];
     for part in [StagedPart::Graph, StagedPart::Parameters, StagedPart::Steps, StagedPart::List] {
         commands.push(Command::Stage { part, digest, offset: 1, total: 300, bytes: vec![0, 255] });
@@ -285,10 +291,9 @@ fn busy_harness() -> Harness {
     harness.fail("m.1.s");
     harness.succeed("z", &[]);
     let ended = harness.submit(&graph(&[stub("a")]), &[]);
-    let id = RunId::new(&format!("run-{ended}"));
     let (part, digest) = (StagedPart::Parameters, Digest([9; 32]));
     let stage = Command::Stage { part, digest, offset: 0, total: 9, bytes: vec![1, 2] };
-    harness.apply(vec![Command::Archived { run: id }, stage]);
+    harness.apply(vec![Command::Archived { runs: vec![ended] }, stage]);
     let stopped = harness.submit(&graph(&[task("a").next("b"), task("b")]), &[]);
     harness.cancel(stopped);
     harness

@@ -93,7 +93,7 @@ fn a_failure_keeps_its_details_after_the_archive_and_under_a_new_leader() {
     let pipeline = alerting(graph(&[map("each", "xs", &[task("load")])]));
     harness.submit(&pipeline, &[("xs", "[1, 2, 3]")]);
     harness.run_to_end(&["each.1.load"], &[]);
-    let archived = Command::Archived { run: dagmar_common::ids::RunId::new("run-1") };
+    let archived = Command::Archived { runs: vec![dagmar_common::ids::RunNo(1)] };
     harness.apply(vec![archived, Command::leader_up()]);
     let [(event, alert)] = &deliver(&mut harness)[..] else { panic!("not one alert") };
     let AlertSubject::Ended { failures, .. } = &alert.subject else { panic!("{alert:?}") };

@@ -12,7 +12,7 @@ use dagmar_common::time::{Span, WallTime};
 
 use super::builder::{graph, task};
 use super::harness::{Harness, snapshot};
-use crate::command::{Command, Payload, SubmitRun};
+use crate::command::{Command, HistoryLookup, Payload, SubmitRun};
 use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, DueRun, Launch,
     MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
@@ -80,6 +80,8 @@ struct Cluster {
     /// The context of the runs that are submitted next.
     context: RunContext,
     idempotency_key: Option<String>,
+    /// The runs that only the history has.
+    history: BTreeMap<RunId, (RunStatus, WallTime)>,
 }
 
 impl Cluster {
@@ -95,6 +97,7 @@ impl Cluster {
             last_request: 0,
             context,
             idempotency_key: None,
+            history: BTreeMap::new(),
         };
         cluster.set_time(time);
         for (name, settings) in pipelines {
@@ -184,7 +187,10 @@ impl Cluster {
         let deployment = submission.context.deployment.as_mut().expect("it was prepared");
         deployment.idempotency_key.clone_from(&self.idempotency_key);
         deployment.ticket.take_if(|ticket| *ticket == 0);
+        let run = self.history.get(&submission.run).copied();
+        let position = self.harness.state.history_position();
         self.apply(Command::Submit(SubmitRun {
+            history: HistoryLookup { position, run, last_suffix: 0 },
             request,
             run: submission.run,
             is_generated_id: submission.is_id_generated,
@@ -310,9 +316,11 @@ impl Cluster {
     /// Restores the state as from a backup, after which the old cluster had run `archived`.
     fn restore(&mut self, archived: &[&str]) {
         self.apply(Command::Restored { cluster: ClusterId(5) });
-        let (times, state) = ((self.now(), self.now()), &mut self.harness.state);
-        for run in archived {
-            state.mark_archived_after_backup((&RunId::new(run), 0), RunStatus::Succeeded, times);
+        let (now, state) = (self.now(), &mut self.harness.state);
+        state.skip_history_until(now);
+        for run in archived.iter().map(|run| RunId::new(run)) {
+            state.mark_archived_after_backup(&run, 0, RunStatus::Succeeded);
+            self.history.insert(run, (RunStatus::Succeeded, now));
         }
         assert_eq!(state.check(), Ok(()));
         self.harness.replica = State::restore(snapshot(state)).expect("it can be restored");

@@ -332,17 +332,9 @@ fn a_run_archived_after_the_backup_keeps_only_its_summary() {
     let (mut harness, run) = setup(&[task("a"), task("b").exclusive(), task("c")]);
     harness.running.clear();
     harness.apply(vec![Command::Restored { cluster: ClusterId(5) }]);
-    let live = harness.state.run(run).expect("the run is live").run_id().clone();
-    for id in [live, RunId::new("later")] {
-        harness.state.mark_archived_after_backup(
-            (&id, 0),
-            RunStatus::Succeeded,
-            Default::default(),
-        );
-        assert_eq!(
-            harness.state.find_summary(&id).map(|summary| summary.status),
-            Some(RunStatus::Succeeded)
-        );
-        assert_eq!(harness.state.check(), Ok(()));
-    }
+    let id = harness.state.run(run).expect("the run is live").run_id().clone();
+    harness.state.mark_archived_after_backup(&id, 0, RunStatus::Succeeded);
+    let summary = harness.state.find_summary(&id);
+    assert_eq!(summary.map(|summary| summary.status), Some(RunStatus::Succeeded));
+    assert_eq!(harness.state.check(), Ok(()));
 }

@@ -133,7 +133,7 @@ impl Harness {
         let running: RunningTrials = self.running.keys().copied().step_by(2).collect();
         let runs: Vec<RunId> = self.state.runs().map(|run| run.run_id().clone()).collect();
         for run in runs {
-            let copy = self.state.clone_run(&run);
+            let copy = self.state.clone_runs(std::slice::from_ref(&run));
             let [copied, original] = [&copy, &self.state].map(|state| {
                 let view = state.find_run(&run).expect("the run exists").with_running(&running);
                 (view.record(), view.node_records().take(20).collect::<Vec<_>>())
@@ -211,6 +211,7 @@ impl Harness {
             graph: Payload::Inline(graph::encode(graph)),
             parameters: Payload::Inline(stored::encode_parameters(&parameters)),
             context: Default::default(),
+            history: Default::default(),
         }
     }
 

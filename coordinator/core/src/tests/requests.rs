@@ -1,15 +1,16 @@
 //! Submitting and cancelling: names, repeats, staging and refusals.
 
 use dagmar_common::graph;
-use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
+use dagmar_common::ids::{Digest, HistoryPosition, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Step, graph, stub, task};
 use super::harness::Harness;
-use crate::command::{Command, Payload, StagedPart};
+use crate::command::{Command, HistoryLookup, Payload, StagedPart, SubmitRun};
 use crate::effect::{Effect, Refusal, Reply};
 use crate::query::WaitReason;
+use crate::ruleset::Ruleset;
 
 /// More steps than one entry's units, and more bytes than one chunk.
 fn many_steps() -> Vec<Step> {
@@ -83,7 +84,7 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
         let mut harness = Harness::new(1);
         let run = harness.submit(&built, &[]);
         let held = is_in_memory.then(|| harness.state.freeze());
-        harness.apply(vec![Command::Archived { run: RunId::new(&format!("run-{run}")) }]);
+        harness.apply(vec![Command::Archived { runs: vec![run] }]);
         let (part, bytes) = (StagedPart::Graph, bytes.to_vec());
         harness.apply(vec![Command::Stage { part, digest, offset: 0, total, bytes }]);
         harness.settle();
@@ -169,19 +170,72 @@ fn an_archived_run_leaves_its_summary() {
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&[task("a")]), &[]);
     let id = RunId::new("run-1");
-    assert_eq!(harness.apply(vec![Command::Archived { run: id.clone() }]), [Reply::Dropped]);
+    harness.apply(vec![Command::Archived { runs: vec![run] }]);
+    assert!(harness.state.run(run).is_some(), "it has not ended");
     harness.succeed("a", &[]);
     let archive = Effect::Archive { run };
     assert!(harness.applied.effects.contains(&archive));
     harness.apply(vec![Command::leader_up()]);
     assert!(harness.applied.effects.contains(&archive), "a new leader repeats the effect");
-    assert_eq!(harness.apply(vec![Command::Archived { run: id.clone() }]), [Reply::Done]);
+    assert_eq!(harness.apply(vec![Command::Archived { runs: vec![run] }]), [Reply::Created(2)]);
     assert!(harness.state.run(run).is_none());
     let summary = harness.state.find_summary(&id).expect("a summary stays");
     assert_eq!(summary.status, RunStatus::Succeeded);
     let cancel = Command::Cancel { request: RequestId(99), run: id.clone(), reason: "".into() };
     let ended = Refusal::RunEnded { run: id, status: RunStatus::Succeeded };
     assert_eq!(harness.apply(vec![cancel]), [Reply::Refused(ended)]);
+}
+
+/// A state that keeps two summaries and three responses, after `run-1` to `run-4` were archived.
+fn after_four_archived_runs() -> Harness {
+    let mut harness = Harness::new(1);
+    let ruleset = Ruleset { archived_summaries: 2, request_dedup_count: 3, ..Ruleset::current() };
+    harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
+    for _ in 0..4 {
+        let run = harness.submit(&graph(&[stub("a")]), &[]);
+        harness.apply(vec![Command::Archived { runs: vec![run] }]);
+    }
+    harness
+}
+
+#[test]
+fn the_state_remembers_a_bounded_number_of_runs_and_requests() {
+    let state = after_four_archived_runs().state;
+    let has_summary = |number| state.find_summary(&RunId::new(&format!("run-{number}"))).is_some();
+    assert_eq!([1, 2, 3, 4].map(has_summary), [false, false, true, true]);
+    assert_eq!(state.runs.by_id.len(), 2);
+    assert_eq!(state.requests.log.rows.len(), 3);
+}
+
+#[test]
+fn the_lookup_and_the_summaries_together_keep_ids_unique() {
+    let mut harness = after_four_archived_runs();
+    let mut submit = |id: &str, position, run| {
+        let submit = harness.submission(id, &graph(&[stub("a")]), &[]);
+        let history = HistoryLookup { position: HistoryPosition(position), run, last_suffix: 0 };
+        harness.apply(vec![Command::Submit(SubmitRun { history, ..submit })]).remove(0)
+    };
+    let taken = |id| Reply::Refused(Refusal::RunIdTaken { run: RunId::new(id) });
+    let archived = Some((RunStatus::Succeeded, Default::default()));
+    assert_eq!(submit("run-2", 1, None), Reply::Refused(Refusal::StaleHistory));
+    assert_eq!(submit("run-2", 2, archived), taken("run-2"));
+    assert_eq!(submit("run-3", 2, None), taken("run-3"), "the proposer has not seen it yet");
+    assert_eq!(submit("new", 2, None), submitted("new", 5));
+}
+
+#[test]
+fn a_stale_submission_is_repeated_under_its_request_id() {
+    let mut harness = after_four_archived_runs();
+    let mut submit = harness.submission("run-1", &graph(&[stub("a")]), &[]);
+    submit.is_generated_id = true;
+    let stale = harness.apply(vec![Command::Submit(submit.clone())]);
+    assert_eq!(stale, [Reply::Refused(Refusal::StaleHistory)]);
+    let run = Some((RunStatus::Succeeded, Default::default()));
+    submit.history = HistoryLookup { position: HistoryPosition(4), run, last_suffix: 7 };
+    assert_eq!(harness.apply(vec![Command::Submit(submit.clone())]), [submitted("run-1-8", 5)]);
+    // The reply was lost, and the run has been archived since.
+    submit.history.last_suffix = 8;
+    assert_eq!(harness.apply(vec![Command::Submit(submit)]), [submitted("run-1-8", 5)]);
 }
 
 #[test]

@@ -236,8 +236,7 @@ fn a_parent_learns_of_a_child_that_ended_after_the_backup() {
     let link = child_request(&harness, parent).unwrap().parent;
     submit_child(&mut harness, &graph(&[wait("w", Wait::Duration(MINUTE))]), &link).unwrap();
     for state in [&mut harness.state, &mut harness.replica] {
-        let times = (WallTime(0), WallTime(1));
-        state.mark_archived_after_backup((&RunId::new("run-2"), 0), RunStatus::Succeeded, times);
+        state.mark_archived_after_backup(&RunId::new("run-2"), 0, RunStatus::Succeeded);
     }
     harness.restart_worker(4);
     assert_eq!(harness.run_result(parent), "run ✓");

@@ -5,30 +5,30 @@ use dagmar_common::record::{NodeRecord, NodeStatus};
 use super::*;
 use crate::testing::{self, history_dir};
 
-fn history_with_logs(dir: &tempfile::TempDir) -> RunHistory {
+fn history_with_logs(dir: &tempfile::TempDir) -> ArchiveDirectory {
     let logs = dir.path().join("logs-of-the-worker");
     fs::create_dir_all(&logs).unwrap();
     fs::write(logs.join("0"), b"what a step wrote").unwrap();
-    RunHistory::at(dir.path())
+    ArchiveDirectory::at(dir.path())
 }
 
-fn write_one(history: &RunHistory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
+fn write_one(history: &ArchiveDirectory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
     let logs = history.runs_dir().with_file_name("logs-of-the-worker");
     let extras = ArchiveExtras { pipeline: "hello.yaml", logs: Some(&logs) };
     write(history, testing::run_log_of(entries), extras).unwrap()
 }
 
-fn open_newest(history: &RunHistory) -> Result<Archive, Error> {
+fn open_newest(history: &ArchiveDirectory) -> Result<Archive, Error> {
     Ok(Archive::newest(history, &RunId::new(testing::RUN))?.unwrap())
 }
 
-fn read_all(history: &RunHistory) -> Result<Vec<RunLogEntry>, Error> {
+fn read_all(history: &ArchiveDirectory) -> Result<Vec<RunLogEntry>, Error> {
     let archive = open_newest(history)?;
     archive.graph()?;
     archive.entries().collect()
 }
 
-fn files_of(history: &RunHistory) -> Vec<PathBuf> {
+fn files_of(history: &ArchiveDirectory) -> Vec<PathBuf> {
     let run_dir = history.runs_dir().join("greedy-yonath-1608/0");
     let mut files = vec![run_dir.join("manifest"), run_dir.join("graph")];
     files

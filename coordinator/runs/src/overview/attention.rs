@@ -11,7 +11,7 @@ use dagmar_common::record::timeline::TimelineQuery;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1::{self, AttentionItem, AttentionKind};
@@ -22,6 +22,9 @@ use crate::RunBackend;
 const ITEMS_PER_KIND: usize = 20;
 
 /// Identifies one generation of a run, even if the id of a removed run is used again.
+/// How long a failure needs attention.
+const FAILURE_PERIOD: Span = Span::from_secs(7 * 86_400);
+
 type Generation = (RunId, u32, WallTime);
 
 /// What takes a run log to find out, and never changes. Each call drops the entries that it does
@@ -46,7 +49,7 @@ impl<B: RunBackend> Overview<B> {
         live.sort_by_key(|run| Reverse(run.submitted_at));
         let in_state = |state| live.iter().filter(|run| run.state() == state).collect::<Vec<_>>();
         let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
-        let mut failed: Vec<RunSummary> = self.ended()?.failures(now).cloned().collect();
+        let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
         failed.retain(|run| !retried.contains(&run.run_id));
         failed.sort_by_key(|run| Reverse(run.ended_at));
 

@@ -2,20 +2,22 @@
 //! cannot change is kept between calls.
 
 mod attention;
-mod ended;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
-use dagmar_daemon::clock;
+use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 
 use self::attention::RunFacts;
-use self::ended::{EndedRuns, insert_run};
 use crate::RunBackend;
+use crate::history::index::RunIndex;
 
+const RUNS_PER_PIPELINE: usize = 30;
 const PAGE_SIZE_DEFAULT: usize = 50;
 const PAGE_SIZE_MAX: usize = 200;
 
@@ -34,13 +36,12 @@ pub trait DeployedPipelines: Send + Sync {
 pub struct Overview<B> {
     backend: B,
     deployed: Option<Arc<dyn DeployedPipelines>>,
-    ended: Mutex<EndedRuns>,
     facts: Mutex<RunFacts>,
 }
 
 impl<B: RunBackend> Overview<B> {
     pub fn new(backend: B, deployed: Option<Arc<dyn DeployedPipelines>>) -> Self {
-        Overview { backend, deployed, ended: Mutex::default(), facts: Mutex::default() }
+        Overview { backend, deployed, facts: Mutex::default() }
     }
 
     pub fn pipelines(
@@ -54,23 +55,27 @@ impl<B: RunBackend> Overview<B> {
         let deployed_names = self.deployed_names()?;
         // Live runs first, so that a run that ends in between is found twice instead of missed.
         let live = self.backend.live()?;
-        let ended = self.ended()?;
+        let index = self.index()?;
+        let archived_names = index.pipelines()?;
 
         let search = request.search.to_lowercase();
-        let names: BTreeSet<&str> = (ended.latest.keys().map(String::as_str))
+        let names: BTreeSet<&str> = (archived_names.iter().map(String::as_str))
             .chain(live.iter().map(|run| run.pipeline.as_str()))
             .chain(deployed_names.iter().map(|name| &**name))
             .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
             .collect();
         let total_size = names.len() as u64;
         let mut following = names.into_iter().filter(|name| **name > *request.page_token);
-        let with_runs =
-            |name: &str| (name.to_owned(), ended.latest.get(name).cloned().unwrap_or_default());
-        let mut page: BTreeMap<String, Vec<RunSummary>> =
-            following.by_ref().take(size).map(with_runs).collect();
+        let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
+        for name in following.by_ref().take(size) {
+            let runs = page.entry(name.to_owned()).or_default();
+            index
+                .latest_of(name, RUNS_PER_PIPELINE)?
+                .into_iter()
+                .for_each(|it| insert_run(runs, it));
+        }
         let has_more = following.count() > 0;
         let next_page_token = page.keys().next_back().filter(|_| has_more).cloned();
-        drop(ended);
 
         for run in live {
             if let Some(runs) = page.get_mut(&run.pipeline) {
@@ -99,10 +104,18 @@ impl<B: RunBackend> Overview<B> {
         self.deployed.as_ref().map_or(Ok(Vec::new()), |deployed| deployed.names())
     }
 
-    fn ended(&self) -> Result<MutexGuard<'_, EndedRuns>, Error> {
-        let history = self.backend.available_history()?;
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        ended.refresh(&history, clock::wall())?;
-        Ok(ended)
+    fn index(&self) -> Result<RunIndex, Error> {
+        Ok(self.backend.available_history()?.indexed()?.index)
     }
+}
+
+/// Adds or replaces a run among the newest of a pipeline. A retried run keeps its place.
+fn insert_run(runs: &mut Vec<RunSummary>, run: RunSummary) {
+    fn key(run: &RunSummary) -> Reverse<(WallTime, &RunId)> {
+        Reverse((run.first_submitted_at.unwrap_or(run.submitted_at), &run.run_id))
+    }
+    runs.retain(|known| known.run_id != run.run_id);
+    let place = runs.partition_point(|known| key(known) < key(&run));
+    runs.insert(place, run);
+    runs.truncate(RUNS_PER_PIPELINE);
 }

@@ -273,7 +273,7 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
         }
         access.run_log(run)
     })?;
-    let draft = Archive::draft(&backend.history()?, run_log)?;
+    let draft = Archive::draft(backend.history()?, run_log)?;
     for entry in draft.entries() {
         if let RunLogEntry::Node(node) = entry?
             && node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running)

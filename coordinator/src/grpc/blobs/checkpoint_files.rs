@@ -10,6 +10,8 @@ use dagmar_storage::tree::Tree;
 use super::ClusterBlobs;
 use crate::grpc::checkpoints;
 
+const MARKERS_DIR: &str = "kept";
+
 impl ClusterBlobs {
     /// The listings of the checkpoints from which the steps of some runs would continue.
     pub fn current_checkpoints(&self, is_selected: impl Fn(&RunId) -> bool) -> BTreeSet<Digest> {
@@ -21,7 +23,7 @@ impl ClusterBlobs {
 
     /// The listings of all checkpoints of a run, and of the files of its failed attempts. Call it
     /// outside the async runtime.
-    pub fn all_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+    pub fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
         let listings = checkpoints::history(&self.store, run)?
             .into_iter()
             .chain(self.shared_checkpoints(run)?);
@@ -45,17 +47,35 @@ impl ClusterBlobs {
         Ok(())
     }
 
-    /// Removes the checkpoint records of these runs.
-    pub fn remove_checkpoints(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-        checkpoints::remove_runs(&self.store, runs)?;
+    /// Like [`checkpoints_of`](Self::checkpoints_of), for all runs.
+    pub fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
+        let markers = self.all_markers()?;
+        let shared = markers.iter().filter_map(|name| Digest::from_hex(name.rsplit('/').next()?));
+        let listings = checkpoints::all_histories(&self.store)?.into_iter().chain(shared);
+        Ok(listings.collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    /// Removes this coordinator's checkpoint records of these runs.
+    pub fn remove_local_checkpoints(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+        checkpoints::remove_runs(&self.store, runs)
+    }
+
+    pub fn remove_shared_checkpoints(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let Some(store) = self.shared_store() else { return Ok(()) };
-        for run in runs {
-            for listing in self.shared_checkpoints(run)? {
-                let marker = format!("{}/{listing}", marker_dir(run.as_str()));
+        let directories: BTreeSet<String> = runs.iter().map(|it| marker_dir(it.as_str())).collect();
+        for marker in self.all_markers()? {
+            if marker.rsplit_once('/').is_some_and(|(dir, _)| directories.contains(dir)) {
                 self.runtime.block_on(store.remove_file(&marker))?;
             }
         }
         Ok(())
+    }
+
+    /// One listing instead of one for each run, since few runs have checkpoints.
+    fn all_markers(&self) -> Result<Vec<String>, Error> {
+        let Some(store) = self.shared_store() else { return Ok(Vec::new()) };
+        let names = self.runtime.block_on(store.list_after(MARKERS_DIR, ""))?;
+        Ok(names.iter().map(|name| format!("{MARKERS_DIR}/{name}")).collect())
     }
 
     /// Shares a listing with the other coordinators, since any of them may remove the run.
@@ -74,5 +94,5 @@ impl ClusterBlobs {
 
 /// The shared store's directory with a marker for each listing of a run.
 fn marker_dir(run: &str) -> String {
-    format!("kept/{}", Digest::of(run.as_bytes()))
+    format!("{MARKERS_DIR}/{}", Digest::of(run.as_bytes()))
 }

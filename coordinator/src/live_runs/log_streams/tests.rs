@@ -66,7 +66,7 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
                     reads.fetch_add(1, Ordering::SeqCst);
                     read(&state, &RunningTrials::default);
                 }
-                DriverInput::CopyRun(run, callback) => callback(state.clone_run(&run)),
+                DriverInput::CopyRuns(runs, callback) => callback(state.clone_runs(&runs)),
                 DriverInput::Watch(_, events, _) => watchers.push(events),
                 _ => {}
             }

@@ -20,10 +20,10 @@ use thiserror::Error;
 use self::counters::EndCounters;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
-use crate::background::archiver::Archiver;
 use crate::background::child_runs::ChildRuns;
 use crate::background::condition_evaluator::Evaluator;
 use crate::background::run_sinks::AlertDispatcher;
+use crate::history::archiver::Archiver;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{DriverInput, StateRead, WatchFilter};
@@ -185,7 +185,7 @@ impl<L: WorkerTransport> Driver<L> {
             }
             DriverInput::Read(read) => member.read(read),
             DriverInput::Freeze(callback) => callback(member.freeze()),
-            DriverInput::CopyRun(run, callback) => callback(member.clone_run(&run)),
+            DriverInput::CopyRuns(runs, callback) => callback(member.clone_runs(&runs)),
             DriverInput::Watch(filter, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {

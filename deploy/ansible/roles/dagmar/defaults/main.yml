@@ -15,6 +15,11 @@ dagmar_addresses: >-
 dagmar_store: ""
 dagmar_environment: {}
 
+# Set on the command line to restore from the store, after all coordinators have lost their data.
+# The directory is on the control node, and has your copies of authority.pem and authority.key.
+dagmar_restore: false
+dagmar_authority_dir: ""
+
 # The bucket prefixes that steps can read as inputs, such as [s3://BUCKET/PREFIX].
 dagmar_allowed_inputs: []
 

@@ -17,6 +17,12 @@ argument_specs:
       dagmar_environment:
         description: Environment variables for the services, such as object store credentials.
         type: dict
+      dagmar_restore:
+        description: Restore the cluster from its store, after all coordinators have lost their data.
+        type: bool
+      dagmar_authority_dir:
+        description: Directory on the control node with authority.pem and authority.key, for a restore.
+        type: str
       dagmar_allowed_inputs:
         description: Bucket prefixes that steps can read as inputs.
         type: list

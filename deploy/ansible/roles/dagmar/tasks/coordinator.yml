@@ -16,6 +16,10 @@
       {{ '--allow-input ' ~ dagmar_watched_prefixes | join(',') if dagmar_watched_prefixes else '' }}
       {{ dagmar_coordinator_options }}
 
+- name: Restore the cluster from its store
+  ansible.builtin.import_tasks: restore.yml
+  when: dagmar_restore | bool
+
 - name: Give all coordinators the same CA
   ansible.builtin.import_tasks: authority.yml
   when: groups['coordinators'] | length > 1

@@ -1,0 +1,228 @@
+//! The SQLite file of an index. It is a cache, so a corrupt or foreign one is simply emptied.
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
+
+/// Stored as `user_version`. An index of any other version is rebuilt.
+const SCHEMA_VERSION: i64 = 1;
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_READERS_MAX: usize = 8;
+const CACHED_STATEMENTS: usize = 48;
+/// The page cache of a daemon's writer. Run ids arrive in random order, which makes it count.
+const WRITER_CACHE_KIB: i64 = 48 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sharing {
+    /// Many short processes, possibly on a network file system, which rules out a write-ahead log.
+    Processes,
+    /// The threads of one daemon, which read while another one writes.
+    Threads,
+}
+
+pub(super) struct Database {
+    path: PathBuf,
+    sharing: Sharing,
+    schema: String,
+    writer: Mutex<Connection>,
+    readers: Mutex<Vec<Connection>>,
+    is_corrupt: AtomicBool,
+}
+
+/// Why work on the database failed.
+pub(super) enum DatabaseError {
+    Sqlite(rusqlite::Error),
+    Other(Error),
+}
+
+pub(super) type DatabaseResult<T> = Result<T, DatabaseError>;
+
+impl From<rusqlite::Error> for DatabaseError {
+    fn from(error: rusqlite::Error) -> Self {
+        DatabaseError::Sqlite(error)
+    }
+}
+
+impl From<Error> for DatabaseError {
+    fn from(error: Error) -> Self {
+        DatabaseError::Other(error)
+    }
+}
+
+impl Database {
+    pub fn open(path: &Path, sharing: Sharing, schema: String) -> Result<Database, Error> {
+        // Closing any descriptor of an existing file would release SQLite's locks on it.
+        let created = File::options().write(true).create_new(true).mode(0o600).open(path);
+        if let Err(error) = created
+            && !path.exists()
+        {
+            return Err(Error::storage("create", path, &error));
+        }
+        Database::with_writer(connect(path), path, sharing, schema)
+    }
+
+    pub fn in_memory(schema: String) -> Result<Database, Error> {
+        let path = Path::new(":memory:");
+        Database::with_writer(Connection::open_in_memory(), path, Sharing::Processes, schema)
+    }
+
+    fn with_writer(
+        writer: rusqlite::Result<Connection>,
+        path: &Path,
+        sharing: Sharing,
+        schema: String,
+    ) -> Result<Database, Error> {
+        let writer = Mutex::new(writer.map_err(|error| storage_error(path, &error))?);
+        let (path, readers, is_corrupt) = (path.to_owned(), Mutex::default(), false.into());
+        let database = Database { path, sharing, schema, writer, readers, is_corrupt };
+        let prepared = database.checked(database.prepare(&mut database.writer()));
+        if !database.repair()? {
+            prepared?;
+        }
+        Ok(database)
+    }
+
+    fn prepare(&self, writer: &mut Connection) -> DatabaseResult<()> {
+        // The rows of a removed run must not stay in free pages.
+        writer.execute_batch("PRAGMA secure_delete = ON; PRAGMA synchronous = NORMAL")?;
+        if self.sharing == Sharing::Threads {
+            writer.pragma_update(None, "journal_mode", "WAL")?;
+            writer.pragma_update(None, "cache_size", -WRITER_CACHE_KIB)?;
+            // Few checkpoints, since each one syncs.
+            writer.pragma_update(None, "wal_autocheckpoint", 16_000)?;
+            writer.pragma_update(None, "journal_size_limit", 128 << 20)?;
+        }
+        let version = |connection: &Connection| {
+            connection.pragma_query_value(None, "user_version", |row| row.get::<_, i64>(0))
+        };
+        if version(writer)? == SCHEMA_VERSION {
+            return Ok(());
+        }
+        let transaction = writer.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        match version(&transaction)? {
+            SCHEMA_VERSION => {}
+            0 => {
+                transaction.execute_batch(&self.schema)?;
+                transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
+            }
+            _ => self.is_corrupt.store(true, Ordering::Relaxed),
+        }
+        Ok(transaction.commit()?)
+    }
+
+    /// Empties the database if it was found to be corrupt, and returns whether it was.
+    pub fn repair(&self) -> Result<bool, Error> {
+        if !self.is_corrupt() {
+            return Ok(false);
+        }
+        let mut writer = self.writer();
+        let mut reset = || {
+            // Unlike deleting the file, this respects the locks of other connections.
+            writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, true)?;
+            let emptied = writer.execute_batch("VACUUM");
+            writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, false)?;
+            emptied?;
+            self.prepare(&mut writer)
+        };
+        self.checked(reset())?;
+        self.is_corrupt.store(false, Ordering::Relaxed);
+        Ok(true)
+    }
+
+    pub fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Relaxed)
+    }
+
+    /// Runs queries against one snapshot.
+    pub fn read<T>(&self, read: impl FnOnce(&Connection) -> DatabaseResult<T>) -> Result<T, Error> {
+        let in_snapshot = |connection: &mut Connection| read(&*connection.transaction()?);
+        if self.sharing == Sharing::Processes {
+            return self.checked(in_snapshot(&mut self.writer()));
+        }
+        let idle = self.readers().pop();
+        let reader = idle.map_or_else(|| connect(&self.path), Ok);
+        let mut reader = reader.map_err(|error| storage_error(&self.path, &error))?;
+        let result = self.checked(in_snapshot(&mut reader));
+        let mut readers = self.readers();
+        if readers.len() < IDLE_READERS_MAX {
+            readers.push(reader);
+        }
+        result
+    }
+
+    /// Runs a transaction.
+    pub fn write<T>(
+        &self,
+        write: impl FnOnce(&Connection) -> DatabaseResult<T>,
+    ) -> Result<T, Error> {
+        let in_transaction = |writer: &mut Connection| {
+            let transaction = writer.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let result = write(&transaction)?;
+            transaction.commit()?;
+            Ok(result)
+        };
+        self.checked(in_transaction(&mut self.writer()))
+    }
+
+    /// Empties the write-ahead log, which has earlier versions of pages.
+    pub fn truncate_log(&self) -> Result<(), Error> {
+        let truncated = self.writer().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+        self.checked(truncated.map_err(Into::into))
+    }
+
+    fn checked<T>(&self, result: DatabaseResult<T>) -> Result<T, Error> {
+        result.map_err(|error| match error {
+            DatabaseError::Other(error) => error,
+            DatabaseError::Sqlite(error) if indicates_corruption(&error) => {
+                self.is_corrupt.store(true, Ordering::Relaxed);
+                Error::new(Code::Busy, "the index of finished runs is corrupt, and will be rebuilt")
+                    .at(self.path.display().to_string())
+                    .with_detail(error.to_string())
+                    .with_help("try again")
+            }
+            DatabaseError::Sqlite(error) => storage_error(&self.path, &error),
+        })
+    }
+
+    fn writer(&self) -> MutexGuard<'_, Connection> {
+        // A panic rolls its transaction back.
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Database {
+    /// The next process would not know what this one has found.
+    fn drop(&mut self) {
+        let _ = self.repair();
+    }
+}
+
+fn connect(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(path, flags)?;
+    connection.busy_timeout(BUSY_TIMEOUT)?;
+    connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+    Ok(connection)
+}
+
+/// The statements are fixed, so whatever the environment does not explain is due to the file.
+fn indicates_corruption(error: &rusqlite::Error) -> bool {
+    use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
+    let code = error.sqlite_error_code();
+    matches!(code, None | Some(DatabaseCorrupt | NotADatabase | ConstraintViolation | Unknown))
+}
+
+fn storage_error(path: &Path, error: &rusqlite::Error) -> Error {
+    Error::new(Code::Storage, format!("cannot use {}: {error}", path.display()))
+}

@@ -1,0 +1,162 @@
+//! The history of a project: a directory for each archive, and an index file.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_common::error::{Error, shell_quote};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::archive_format::ArchiveManifest;
+
+use super::index::{IndexedRun, RunIndex};
+use super::{IndexedHistory, RunHistory, UnreadableArchive};
+use crate::archive::Archive;
+
+/// The directory that holds the archives and the index.
+#[derive(Clone, Debug)]
+pub struct ArchiveDirectory {
+    directory: PathBuf,
+}
+
+impl ArchiveDirectory {
+    pub fn at(directory: impl Into<PathBuf>) -> Self {
+        ArchiveDirectory { directory: directory.into() }
+    }
+
+    /// The archives: a directory per run, with one per generation in it.
+    pub fn runs_dir(&self) -> PathBuf {
+        self.directory.join("runs")
+    }
+
+    /// The directory with the archives of one run, after a check that it contains no links.
+    pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Error> {
+        let directory = self.runs_dir().join(run.as_str());
+        dagmar_storage::files::refuse_links(&directory, |_| true).map(|()| directory)
+    }
+
+    pub fn index_path(&self) -> PathBuf {
+        self.directory.join("index")
+    }
+
+    /// Whether a run has an archive, readable or not.
+    pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
+        let directory = self.runs_dir().join(run.as_str());
+        directory.try_exists().map_err(|error| Error::storage("access", &directory, &error))
+    }
+
+    /// Indexes a new archive. A listing would find a run by itself, but not a later generation.
+    pub fn add_to_index(&self, manifest: &ArchiveManifest) -> Result<(), Error> {
+        self.with_index(|index| index.put(&[IndexedRun::of(manifest)]))
+    }
+
+    /// Calls `work` with the index, and again if the index turns out to be corrupt.
+    fn with_index<T>(&self, work: impl Fn(&RunIndex) -> Result<T, Error>) -> Result<T, Error> {
+        let index = RunIndex::open(&self.index_path())?;
+        match work(&index) {
+            Err(_) if index.database.repair()? => work(&index),
+            result => result,
+        }
+    }
+
+    /// Deletes the archives and index entries of runs.
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+        let trash = self.directory.join("removed");
+        for run in runs {
+            // Renamed first, so that a crash leaves no partial run.
+            fs::create_dir_all(&trash).map_err(|error| Error::storage("create", &trash, &error))?;
+            let directory = self.runs_dir().join(run.as_str());
+            match fs::rename(&directory, trash.join(run.as_str())) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(Error::storage("remove", &directory, &error));
+                }
+                _ => {}
+            }
+        }
+        if !runs.is_empty() {
+            self.with_index(|index| index.remove(runs))?;
+        }
+        match fs::remove_dir_all(&trash) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(Error::storage("remove", &trash, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes an index agree with the directories, which a crash or a user may have changed.
+    fn reconcile(&self, index: &RunIndex) -> Result<IndexedHistory, Error> {
+        // In this order, a run that is archived meanwhile is not taken for a deleted one.
+        let indexed = index.ids()?;
+        let directories = fs::read_dir(self.runs_dir()).into_iter().flatten().flatten();
+        let present: HashSet<RunId> =
+            directories.filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect();
+        let (mut found, mut unreadable) = (Vec::new(), Vec::new());
+        for run in present.difference(&indexed) {
+            match Archive::newest(self, run) {
+                Ok(archive) => found.extend(archive.map(|it| IndexedRun::of(&it.manifest))),
+                Err(error) => {
+                    let run = Some(run.clone());
+                    unreadable.push(UnreadableArchive { run, message: error.message });
+                }
+            }
+        }
+        if !found.is_empty() {
+            index.put(&found)?;
+        }
+        if !indexed.is_subset(&present) {
+            index.remove(indexed.difference(&present))?;
+        }
+        unreadable.sort_by(|a, b| a.run.cmp(&b.run));
+        Ok(IndexedHistory { index: index.clone(), unreadable })
+    }
+}
+
+impl RunHistory for ArchiveDirectory {
+    fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
+        let directory = self.run_directory(run)?;
+        let entries = match fs::read_dir(&directory) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(Error::storage("read", &directory, &error)),
+        };
+        let names = entries.flatten().map(|entry| entry.file_name());
+        let mut numbers: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    fn open(&self, run: &RunId, generation: u32) -> Result<Archive, Error> {
+        let archive = Archive::open_at(self.run_directory(run)?.join(generation.to_string()))?;
+        Ok(archive.in_history(Arc::new(self.clone())))
+    }
+
+    fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
+        let directory = self.run_directory(run)?;
+        size_of(&directory).map_err(|error| Error::storage("read", &directory, &error))
+    }
+
+    /// A directory that is read-only, full or absent is indexed in memory.
+    fn indexed(&self) -> Result<IndexedHistory, Error> {
+        let stored = self.runs_dir().is_dir().then(|| self.with_index(|it| self.reconcile(it)));
+        match stored {
+            Some(Ok(indexed)) => Ok(indexed),
+            _ => self.reconcile(&RunIndex::in_memory()?),
+        }
+    }
+}
+
+fn size_of(directory: &Path) -> io::Result<u64> {
+    let size = |entry: walkdir::Result<walkdir::DirEntry>| -> io::Result<u64> {
+        let metadata = entry?.metadata()?;
+        Ok(if metadata.is_dir() { 0 } else { metadata.len() })
+    };
+    walkdir::WalkDir::new(directory).into_iter().map(size).sum()
+}
+
+/// The shell command that deletes a run by hand.
+pub fn deletion_hint(directory: &Path) -> String {
+    let quoted = shell_quote(&directory.display().to_string());
+    format!("rm -r {quoted}    deletes the run and frees its id")
+}

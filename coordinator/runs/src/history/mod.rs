@@ -1,0 +1,43 @@
+//! The history of finished runs: their archives, and an index that is a cache of them.
+//!
+//! A project keeps a [`directory`] for each archive. A cluster keeps many archives in each
+//! [`segment`] of its store.
+
+mod database;
+pub mod directory;
+pub mod index;
+pub mod parameters;
+pub mod segment;
+pub mod segment_index;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+
+use self::index::RunIndex;
+use crate::archive::Archive;
+
+/// Read access to finished runs, wherever they are stored.
+pub trait RunHistory: Send + Sync {
+    /// The archived generations of a run, in ascending order.
+    fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error>;
+
+    fn open(&self, run: &RunId, generation: u32) -> Result<Archive, Error>;
+
+    /// The size of all archives of a run.
+    fn bytes_of(&self, run: &RunId) -> Result<u64, Error>;
+
+    fn indexed(&self) -> Result<IndexedHistory, Error>;
+}
+
+pub struct IndexedHistory {
+    pub index: RunIndex,
+    /// What the index lacks.
+    pub unreadable: Vec<UnreadableArchive>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnreadableArchive {
+    /// None if not even the runs are known.
+    pub run: Option<RunId>,
+    pub message: String,
+}

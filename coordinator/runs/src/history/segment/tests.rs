@@ -1,0 +1,102 @@
+//! Round trips of segments, their stored form, and damage to each of their bits.
+
+use std::sync::Arc;
+
+use dagmar_common::record::RunLogEntry;
+
+use super::*;
+use crate::archive::{self, Archive};
+use crate::testing;
+
+fn add_archive(writer: &mut HistorySegmentWriter) {
+    let (record, entries) = (testing::record(), testing::entries().into_iter().map(Ok));
+    let write = |put: &mut PutFile<'_>| {
+        archive::encode(record, testing::GRAPH, entries, ("hello.yaml", Vec::new()), put)
+    };
+    writer.add_archive(true, write).unwrap();
+}
+
+fn bytes_of(writer: HistorySegmentWriter) -> Vec<u8> {
+    std::fs::read(writer.finish().unwrap().file.path()).unwrap()
+}
+
+fn reader(bytes: &[u8]) -> Box<ReadRange<'static>> {
+    let bytes: Arc<[u8]> = bytes.into();
+    Box::new(move |range| Ok(bytes[range.start as usize..range.end as usize].to_vec()))
+}
+
+fn read_first_archive(bytes: &[u8]) -> Result<Vec<RunLogEntry>, Error> {
+    let body = read_contents("segment", bytes.len() as u64, &*reader(bytes))?.remove(0).body;
+    let read = reader(&bytes[body.start as usize..body.end as usize]);
+    let archive = Archive::packed(PackedArchive::open("run".into(), body.end, read)?)?;
+    assert_eq!(archive.graph()?, testing::GRAPH);
+    archive.entries().collect()
+}
+
+#[test]
+fn every_flipped_bit_and_truncation_is_detected() {
+    let mut writer = HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
+    add_archive(&mut writer);
+    let intact = bytes_of(writer);
+    assert_eq!(read_first_archive(&intact), Ok(testing::entries()));
+    for bit in 0..intact.len() * 8 {
+        let mut damaged = intact.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(read_first_archive(&damaged).unwrap_err().code, Code::Damaged, "bit {bit}");
+    }
+    for length in 0..intact.len() {
+        let error = read_first_archive(&intact[..length]).unwrap_err();
+        assert_eq!(error.code, Code::Damaged, "a cut at {length}");
+    }
+}
+
+#[test]
+fn a_failed_entry_leaves_no_bytes() {
+    let mut writer = HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
+    let failed = writer.add_archive(false, |put| {
+        put("graph", &b"canary".repeat(1_000))?;
+        Err(Error::new(Code::Internal, "injected"))
+    });
+    assert!(failed.is_err() && writer.is_empty());
+    add_archive(&mut writer);
+    let bytes = bytes_of(writer);
+    assert!(!bytes.windows(6).any(|window| window == b"canary"));
+    assert_eq!(read_first_archive(&bytes), Ok(testing::entries()));
+}
+
+#[test]
+fn a_corrupt_entry_is_not_copied() {
+    let new_writer = || HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
+    let (mut writer, mut copy) = (new_writer(), new_writer());
+    add_archive(&mut writer);
+    let mut bytes = bytes_of(writer);
+    let entry = read_contents("segment", bytes.len() as u64, &*reader(&bytes)).unwrap().remove(0);
+    copy.copy(entry.clone(), &*reader(&bytes)).unwrap();
+    bytes[20] ^= 1;
+    assert_eq!(copy.copy(entry, &*reader(&bytes)).unwrap_err().code, Code::Damaged);
+    bytes[20] ^= 1;
+    assert_eq!(bytes_of(copy), bytes);
+}
+
+#[test]
+fn the_stored_form_does_not_change() {
+    let mut writer = HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
+    let write = |put: &mut PutFile<'_>| {
+        put("graph", b"bytes")?;
+        let mut record = testing::record();
+        record.initial_parameters = record.final_parameters.clone();
+        let (pipeline, segments, logs, binary_version) = Default::default();
+        Ok(ArchiveManifest { record, pipeline, segments, logs, binary_version })
+    };
+    writer.add_archive(true, write).unwrap();
+    let output = EntryKind::Output(Fence(3)..=Fence(5));
+    for kind in [output, EntryKind::OutputComplete, EntryKind::Removal(WallTime(9))] {
+        writer.add(&RunId::new("run"), 2, kind, b"body").unwrap();
+    }
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/history/segment/golden-v1.bin");
+    let bytes = bytes_of(writer);
+    if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
+        std::fs::write(golden, &bytes).unwrap();
+    }
+    assert_eq!(bytes, std::fs::read(golden).unwrap());
+}

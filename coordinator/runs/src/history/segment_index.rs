@@ -1,0 +1,509 @@
+//! The index of a history that is stored in segments. Its contents depend only on which segments it
+//! has, not on the order in which they came and went.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Fence, HistoryPosition, RunId};
+use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::command::HistoryLookup;
+use rusqlite::{Connection, Row, params};
+
+use super::database::{Database, DatabaseResult, Sharing};
+use super::index::{self, RunIndex, execute, query, run_id};
+use super::segment::{EntryKind, HistoryEntry};
+
+/// `first` and `last` are the fences of output; `first` is also the time of a removal.
+const SCHEMA: &str = "
+    CREATE TABLE segments (
+        id INTEGER PRIMARY KEY,
+        name TEXT NOT NULL UNIQUE,
+        bytes INTEGER NOT NULL,
+        has_removed_runs INTEGER NOT NULL DEFAULT false
+    );
+    CREATE TABLE entries (
+        segment INTEGER NOT NULL,
+        number INTEGER NOT NULL,
+        run TEXT NOT NULL,
+        generation INTEGER NOT NULL,
+        kind INTEGER NOT NULL,
+        start INTEGER NOT NULL,
+        length INTEGER NOT NULL,
+        first INTEGER NOT NULL,
+        last INTEGER NOT NULL,
+        PRIMARY KEY (segment, number)
+    ) WITHOUT ROWID;
+    CREATE INDEX by_run ON entries (run, kind, generation);
+    CREATE INDEX removals_by_time ON entries (first) WHERE kind = 3;
+
+    CREATE TABLE lacking_output (run TEXT, generation INTEGER, PRIMARY KEY (run, generation))
+        WITHOUT ROWID;
+    CREATE TABLE removals (
+        run TEXT, generation INTEGER, is_applied INTEGER NOT NULL, PRIMARY KEY (run, generation)
+    ) WITHOUT ROWID;
+    CREATE INDEX pending_removals ON removals (run) WHERE NOT is_applied;
+    CREATE TABLE dropped (run TEXT NOT NULL);
+    CREATE TABLE position (value INTEGER NOT NULL);
+";
+
+const ARCHIVE: u8 = 0;
+const OUTPUT: u8 = 1;
+const OUTPUT_COMPLETE: u8 = 2;
+const REMOVAL: u8 = 3;
+
+/// An object in the store.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredSegment {
+    pub name: String,
+    pub bytes: u64,
+}
+
+/// A segment with its table of contents.
+pub type SegmentContents = (StoredSegment, Vec<HistoryEntry>);
+
+/// Identifies the body of an entry, whichever segment has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BodyKey {
+    pub run: RunId,
+    pub generation: u32,
+    pub part: BodyKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BodyKind {
+    Archive,
+    Output(RangeInclusive<Fence>),
+    Removal,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BodyLocation {
+    pub segment: StoredSegment,
+    pub range: Range<u64>,
+}
+
+pub struct SegmentIndex {
+    runs: RunIndex,
+}
+
+impl SegmentIndex {
+    pub fn open(path: &Path) -> Result<SegmentIndex, Error> {
+        let database = Database::open(path, Sharing::Threads, [index::SCHEMA, SCHEMA].concat())?;
+        Ok(SegmentIndex { runs: RunIndex { database: Arc::new(database) } })
+    }
+
+    pub fn runs(&self) -> &RunIndex {
+        &self.runs
+    }
+
+    /// Empties the index if it was found to be corrupt, and returns whether it was.
+    pub fn repair(&self) -> Result<bool, Error> {
+        self.runs.database.repair()
+    }
+
+    /// Overwrites what the file still has of deleted rows.
+    pub fn erase_deleted_rows(&self) -> Result<(), Error> {
+        self.runs.database.truncate_log()
+    }
+
+    /// The position up to which the index is known to be complete, if any.
+    pub fn position(&self) -> Result<Option<HistoryPosition>, Error> {
+        if self.runs.database.is_corrupt() { Ok(None) } else { self.read(position) }
+    }
+
+    /// Records that the index has everything that was committed up to a position.
+    pub fn set_complete(&self, through: HistoryPosition) -> Result<(), Error> {
+        self.runs.database.write(|connection| {
+            if position(connection)? >= Some(through) {
+                return Ok(());
+            }
+            execute(connection, "DELETE FROM position", [])?;
+            execute(connection, "INSERT INTO position VALUES (?)", [through.0.cast_signed()])
+        })
+    }
+
+    /// Records the commit of a change that the index has, which completes it unless it has missed
+    /// an earlier one.
+    pub fn advance_to(&self, position: HistoryPosition) -> Result<(), Error> {
+        let sql = "UPDATE position SET value = ?1 WHERE value = ?1 - 1";
+        self.runs.database.write(|it| execute(it, sql, [position.0.cast_signed()]))
+    }
+
+    /// Drops and adds segments in one transaction, so that a run that moves is never missing.
+    pub fn update(
+        &self,
+        dropped: &[StoredSegment],
+        added: impl IntoIterator<Item = Result<SegmentContents, Error>>,
+    ) -> Result<(), Error> {
+        self.runs.database.write(|connection| {
+            dropped.iter().try_for_each(|segment| drop_entries(connection, &segment.name))?;
+            for contents in added {
+                let (segment, entries) = contents?;
+                add_segment(connection, &segment, &entries)?;
+            }
+            if dropped.is_empty() { Ok(()) } else { drop_orphans(connection) }
+        })
+    }
+
+    /// All segments, by name.
+    pub fn segments(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+        self.read(|it| query(it, "SELECT name, bytes FROM segments", [], segment))
+    }
+
+    /// The segments that still have bytes of removed runs.
+    pub fn segments_with_removed_runs(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+        let sql = "SELECT name, bytes FROM segments WHERE has_removed_runs";
+        self.read(|it| query(it, sql, [], segment))
+    }
+
+    pub fn segments_with_removals_before(
+        &self,
+        time: WallTime,
+    ) -> Result<BTreeSet<StoredSegment>, Error> {
+        let sql = "SELECT name, bytes FROM segments
+            WHERE id IN (SELECT segment FROM entries WHERE kind = 3 AND first < ?)";
+        self.read(|it| query(it, sql, [time.0], segment))
+    }
+
+    /// Drops the entries that a removal covers.
+    pub fn without_removed(&self, entries: Vec<HistoryEntry>) -> Result<Vec<HistoryEntry>, Error> {
+        self.read(|connection| {
+            let mut kept = Vec::new();
+            for entry in entries {
+                let is_removal = matches!(entry.kind, EntryKind::Removal(_));
+                if is_removal || !Known::of(connection, &entry.run)?.removes(entry.generation) {
+                    kept.push(entry);
+                }
+            }
+            Ok(kept)
+        })
+    }
+
+    /// The archived generations of a run, in ascending order.
+    pub fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
+        let known = self.read(|it| Known::of(it, run))?;
+        Ok(known.generations(ARCHIVE).filter(|generation| !known.removes(*generation)).collect())
+    }
+
+    /// The last generation of a run that was archived, even if it has been removed since.
+    pub fn last_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
+        let known = self.read(|it| Known::of(it, run))?;
+        Ok(known.generations(ARCHIVE).chain(known.generations(REMOVAL)).max())
+    }
+
+    /// What a submission must say about its id. `is_generated`: the id may get a suffix.
+    pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
+        self.read(|connection| {
+            let found = match index::get(connection, run)? {
+                Some(run) => Some((run.status, run.submitted_at)),
+                // The id of a removed run stays taken, and nothing else is known of it.
+                None => Known::of(connection, run)?
+                    .removes(0)
+                    .then_some((RunStatus::Cancelled, WallTime::default())),
+            };
+            let sql = "SELECT ifnull(max(CAST(substr(run, length(?1) + 1) AS INTEGER)), 0)
+                FROM entries WHERE run >= ?1 || '1' AND run < ?1 || ':'
+                AND length(run) - length(?1) < 18
+                AND substr(run, length(?1) + 1) NOT GLOB '*[^0-9]*'";
+            let mut last_suffix = 0;
+            if is_generated {
+                let mut statement = connection.prepare_cached(sql)?;
+                last_suffix = statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?;
+            }
+            let position = position(connection)?.unwrap_or_default();
+            Ok(HistoryLookup { position, run: found, last_suffix })
+        })
+    }
+
+    /// The output that the history has of a run.
+    pub fn output_of(&self, run: &RunId) -> Result<Vec<BodyKey>, Error> {
+        let sql = "SELECT DISTINCT generation, first, last FROM entries WHERE run = ? AND kind = ?";
+        let key = |row: &Row<'_>| {
+            let part = BodyKind::Output(Fence(unsigned(row, 1)?)..=Fence(unsigned(row, 2)?));
+            Ok(BodyKey { run: run.clone(), generation: row.get(0)?, part })
+        };
+        self.read(|it| query(it, sql, params![run.as_str(), OUTPUT], key))
+    }
+
+    /// Finds a body. Of several copies, the same one is chosen for as long as it exists.
+    pub fn locate(&self, key: &BodyKey) -> Result<Option<BodyLocation>, Error> {
+        let sql = "SELECT name, bytes, start, length FROM entries JOIN segments ON id = segment
+            WHERE run = ?1 AND kind = ?2 AND generation = ?3 AND length > 0
+            AND (?4 IS NULL OR (first = ?4 AND last = ?5)) ORDER BY segment LIMIT 1";
+        let (kind, fences) = match &key.part {
+            BodyKind::Archive => (ARCHIVE, None),
+            BodyKind::Output(fences) => (OUTPUT, Some(signed_fences(fences))),
+            BodyKind::Removal => (REMOVAL, None),
+        };
+        let (first, last) = fences.unzip();
+        let location = |row: &Row<'_>| {
+            let (start, length) = (unsigned(row, 2)?, unsigned(row, 3)?);
+            Ok(BodyLocation { segment: segment(row)?, range: start..start + length })
+        };
+        let values = params![key.run.as_str(), kind, key.generation, first, last];
+        Ok(self.read(|it| query::<_, Vec<_>>(it, sql, values, location))?.pop())
+    }
+
+    /// The generations whose output is incomplete, of the runs that ended since a time, with the
+    /// submission times of the runs.
+    pub fn lacking_output(
+        &self,
+        since: WallTime,
+    ) -> Result<BTreeMap<(RunId, u32), WallTime>, Error> {
+        let sql = "SELECT run, lacking.generation, submitted
+            FROM lacking_output AS lacking CROSS JOIN runs ON id = run WHERE ended >= ?";
+        let read = |row: &Row<'_>| Ok(((run_id(row, 0)?, row.get(1)?), WallTime(row.get(2)?)));
+        self.read(|it| query(it, sql, [since.0], read))
+    }
+
+    /// Up to `limit` of the removals that this host has not applied to its own files.
+    pub fn pending_removals(&self, limit: u32) -> Result<Vec<BodyKey>, Error> {
+        let sql = "SELECT run, generation FROM removals WHERE NOT is_applied LIMIT ?";
+        let key = |row: &Row<'_>| {
+            Ok(BodyKey { run: run_id(row, 0)?, generation: row.get(1)?, part: BodyKind::Removal })
+        };
+        self.read(|it| query(it, sql, [limit], key))
+    }
+
+    pub fn set_applied(&self, removals: &[BodyKey]) -> Result<(), Error> {
+        let sql = "UPDATE removals SET is_applied = true WHERE run = ? AND generation = ?";
+        self.runs.database.write(|connection| {
+            let set =
+                |key: &BodyKey| execute(connection, sql, params![key.run.as_str(), key.generation]);
+            removals.iter().try_for_each(set)
+        })
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Connection) -> DatabaseResult<T>) -> Result<T, Error> {
+        self.runs.database.read(read)
+    }
+}
+
+/// The kinds and generations of the entries of one run.
+struct Known(BTreeSet<(u8, u32)>);
+
+impl Known {
+    fn of(connection: &Connection, run: &RunId) -> DatabaseResult<Known> {
+        let sql = "SELECT kind, generation FROM entries WHERE run = ?";
+        query(connection, sql, [run.as_str()], |row| Ok((row.get(0)?, row.get(1)?))).map(Known)
+    }
+
+    fn generations(&self, kind: u8) -> impl Iterator<Item = u32> {
+        self.0.range((kind, 0)..=(kind, u32::MAX)).map(|(_, generation)| *generation)
+    }
+
+    fn removes(&self, generation: u32) -> bool {
+        self.generations(REMOVAL).any(|removed| removed >= generation)
+    }
+}
+
+fn add_segment(
+    connection: &Connection,
+    segment: &StoredSegment,
+    entries: &[HistoryEntry],
+) -> DatabaseResult<()> {
+    let sql = "INSERT OR IGNORE INTO segments (name, bytes) VALUES (?, ?)";
+    execute(connection, sql, params![segment.name, segment.bytes.cast_signed()])?;
+    if connection.changes() == 0 {
+        return Ok(());
+    }
+    let id = connection.last_insert_rowid();
+    for (number, entry) in (0_i64..).zip(entries) {
+        let (kind, (first, last)) = match &entry.kind {
+            EntryKind::Archive { .. } => (ARCHIVE, (0, 0)),
+            EntryKind::Output(fences) => (OUTPUT, signed_fences(fences)),
+            EntryKind::OutputComplete => (OUTPUT_COMPLETE, (0, 0)),
+            EntryKind::Removal(time) => (REMOVAL, (time.0, 0)),
+        };
+        let Range { start, end } = entry.body;
+        let (run, start, length) =
+            (entry.run.as_str(), start.cast_signed(), (end - start).cast_signed());
+        execute(
+            connection,
+            "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            params![id, number, run, entry.generation, kind, start, length, first, last],
+        )?;
+        apply_entry(connection, entry)?;
+    }
+    Ok(())
+}
+
+/// Updates the tables that are derived from the entries, which already have this one.
+fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<()> {
+    let (known, generation) = (Known::of(connection, &entry.run)?, entry.generation);
+    let change = |sql| execute(connection, sql, params![entry.run.as_str(), generation]);
+    let mark_segments = || {
+        change(
+            "UPDATE segments SET has_removed_runs = true WHERE id IN
+             (SELECT segment FROM entries WHERE run = ? AND kind != 3 AND generation <= ?)",
+        )
+    };
+    match &entry.kind {
+        EntryKind::Removal(_) => {
+            change("INSERT OR IGNORE INTO removals VALUES (?, ?, false)")?;
+            change("DELETE FROM runs WHERE id = ? AND generation <= ?")?;
+            change("DELETE FROM lacking_output WHERE run = ? AND generation <= ?")?;
+            mark_segments()
+        }
+        _ if known.removes(generation) => mark_segments(),
+        EntryKind::Archive { run, lacks_output } => {
+            if known.generations(ARCHIVE).all(|other| other <= generation) {
+                index::put(connection, run)?;
+            }
+            if *lacks_output && !known.0.contains(&(OUTPUT_COMPLETE, generation)) {
+                change("INSERT OR IGNORE INTO lacking_output VALUES (?, ?)")?;
+            }
+            Ok(())
+        }
+        EntryKind::Output(_) => Ok(()),
+        EntryKind::OutputComplete => {
+            change("DELETE FROM lacking_output WHERE run = ? AND generation = ?")
+        }
+    }
+}
+
+/// Leaves the derived rows, since the entries have usually just moved to another segment.
+fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
+    let statements = [
+        "INSERT INTO dropped
+         SELECT DISTINCT run FROM entries WHERE segment = (SELECT id FROM segments WHERE name = ?)",
+        "DELETE FROM entries WHERE segment = (SELECT id FROM segments WHERE name = ?)",
+        "DELETE FROM segments WHERE name = ?",
+    ];
+    statements.into_iter().try_for_each(|sql| execute(connection, sql, [segment]))
+}
+
+/// Deletes the derived rows whose entries were dropped and have not come back.
+fn drop_orphans(connection: &Connection) -> DatabaseResult<()> {
+    let tables =
+        [("runs", "id", ARCHIVE), ("lacking_output", "run", ARCHIVE), ("removals", "run", REMOVAL)];
+    for (table, run, kind) in tables {
+        let sql = format!(
+            "DELETE FROM {table} WHERE {run} IN (SELECT run FROM dropped) AND NOT EXISTS (
+                SELECT 1 FROM entries WHERE entries.run = {table}.{run} AND kind = ?
+                AND entries.generation = {table}.generation)"
+        );
+        execute(connection, &sql, [kind])?;
+    }
+    execute(connection, "DELETE FROM dropped", [])
+}
+
+fn position(connection: &Connection) -> DatabaseResult<Option<HistoryPosition>> {
+    let mut values: Vec<u64> =
+        query(connection, "SELECT value FROM position", [], |row| unsigned(row, 0))?;
+    Ok(values.pop().map(HistoryPosition))
+}
+
+fn segment(row: &Row<'_>) -> rusqlite::Result<StoredSegment> {
+    Ok(StoredSegment { name: row.get(0)?, bytes: unsigned(row, 1)? })
+}
+
+/// SQLite has only signed integers.
+fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+    row.get(column).map(i64::cast_unsigned)
+}
+
+fn signed_fences(fences: &RangeInclusive<Fence>) -> (i64, i64) {
+    (fences.start().0.cast_signed(), fences.end().0.cast_signed())
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::record::RunSummary;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::history::index::IndexedRun;
+    use crate::testing::summary;
+
+    fn entry(run: &str, generation: u32, kind: EntryKind) -> HistoryEntry {
+        HistoryEntry { run: RunId::new(run), generation, kind, body: 0..1, checksum: 0 }
+    }
+
+    fn archive(id: &str, generation: u32) -> HistoryEntry {
+        let summary = RunSummary { generation, ..summary(id, RunStatus::Failed) };
+        let run = Box::new(IndexedRun { summary, parameters: Default::default() });
+        entry(id, generation, EntryKind::Archive { run, lacks_output: true })
+    }
+
+    fn removal(run: &str, generation: u32) -> HistoryEntry {
+        entry(run, generation, EntryKind::Removal(WallTime(5)))
+    }
+
+    fn stored(name: &str) -> StoredSegment {
+        StoredSegment { name: name.to_owned(), bytes: 1 }
+    }
+
+    fn open() -> (SegmentIndex, TempDir) {
+        let dir = TempDir::new().unwrap();
+        (SegmentIndex::open(&dir.path().join("index")).unwrap(), dir)
+    }
+
+    fn listed(index: &SegmentIndex) -> Vec<String> {
+        let runs = index.runs().all(Default::default()).map(Result::unwrap);
+        runs.map(|run| format!("{}.{}", run.run_id, run.generation)).collect()
+    }
+
+    #[test]
+    fn the_order_of_segments_does_not_matter() {
+        let segments = [
+            ("1", vec![archive("a", 0), archive("b", 0), archive("c", 0)]),
+            ("2", vec![archive("a", 1), archive("c", 1), entry("a", 0, EntryKind::OutputComplete)]),
+            ("3", vec![removal("b", 0), removal("c", 0)]),
+        ];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let (index, _dir) = open();
+            // Each twice, as when two threads find it.
+            for (name, entries) in order.iter().chain(&order).map(|at| segments[*at].clone()) {
+                index.update(&[], [Ok((stored(name), entries))]).unwrap();
+            }
+            assert_eq!(listed(&index), ["c.1", "a.1"], "{order:?}");
+            let generations = ["a", "b", "c"].map(|it| index.generations(&RunId::new(it)).unwrap());
+            assert_eq!(generations, [vec![0, 1], vec![], vec![1]]);
+            assert_eq!(index.segments_with_removed_runs().unwrap(), [stored("1")].into());
+            let lacking = Vec::from_iter(index.lacking_output(WallTime(0)).unwrap().into_keys());
+            assert_eq!(lacking, ["a", "c"].map(|run| (RunId::new(run), 1)));
+            assert_eq!(index.pending_removals(9).unwrap().len(), 2);
+        }
+    }
+
+    #[test]
+    fn a_merge_changes_nothing_and_an_expired_removal_frees_the_id() {
+        let (index, _dir) = open();
+        let entries = vec![archive("a", 0), archive("b", 2), removal("b", 2)];
+        index.update(&[], [Ok((stored("1"), entries.clone()))]).unwrap();
+        index.set_applied(&index.pending_removals(9).unwrap()).unwrap();
+        let kept = index.without_removed(entries).unwrap();
+        assert_eq!(kept, [archive("a", 0), removal("b", 2)]);
+        index.update(&[stored("1")], [Ok((stored("2"), kept))]).unwrap();
+        assert_eq!((listed(&index), index.pending_removals(9)), (vec!["a.0".into()], Ok(vec![])));
+        assert!(index.segments_with_removed_runs().unwrap().is_empty());
+        assert!(index.lookup(&RunId::new("b"), false).unwrap().run.is_some());
+        assert_eq!(index.segments_with_removals_before(WallTime(6)).unwrap().len(), 1);
+
+        index.update(&[stored("2")], [Ok((stored("3"), vec![archive("b", 0)]))]).unwrap();
+        assert_eq!(listed(&index), ["b.0"]);
+        assert_eq!(index.lookup(&RunId::new("a"), false).unwrap().run, None);
+    }
+
+    #[test]
+    fn a_lookup_has_the_last_suffix_and_the_position() {
+        let (index, _dir) = open();
+        let ids = ["a-2", "a-10", "a-0300", "a-99x", "a-70-2", "ab-80", "a-99999999999999999999"];
+        let entries = ids.map(|id| archive(id, 0)).into_iter().chain([removal("a-11", 0)]);
+        index.update(&[], [Ok((stored("1"), entries.collect()))]).unwrap();
+        index.advance_to(HistoryPosition(1)).unwrap();
+        assert_eq!(index.position(), Ok(None));
+        index.set_complete(HistoryPosition(3)).unwrap();
+        // A commit of another leader came between the last two.
+        for position in [4, 6] {
+            index.advance_to(HistoryPosition(position)).unwrap();
+        }
+        let expected = HistoryLookup { position: HistoryPosition(4), run: None, last_suffix: 11 };
+        assert_eq!(index.lookup(&RunId::new("a"), true), Ok(expected));
+    }
+}

@@ -1,0 +1,144 @@
+//! The archiver: writes batches of ended runs to the history, then removes them from the state.
+
+use std::io;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::record::RunRecord;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::query::RunView;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::archive;
+use dagmar_runs::history::segment::HistorySegmentWriter;
+
+use super::backlog::{Batch, Progress};
+use super::{ClusterHistory, SEGMENT_BYTES, output};
+use crate::background::run_sinks::RunSinks;
+use crate::live_runs::{record_and_graph, summary};
+
+/// Several, so that neither a huge run nor a slow upload holds up the other runs.
+const THREADS: usize = 4;
+
+/// Threads that serve the backlog of a history until this is dropped.
+pub struct Archiver {
+    history: ClusterHistory,
+}
+
+impl Archiver {
+    pub fn start(history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Archiver> {
+        let archiver = Archiver { history };
+        for _ in 0..THREADS {
+            let (history, run_sinks) = (archiver.history.clone(), run_sinks.clone());
+            let work = move || {
+                while let Some(mut batch) = history.backlog().take() {
+                    if let Err(error) = isolated(|| archive_batch(&history, &run_sinks, &mut batch))
+                    {
+                        tracing::error!(
+                            runs = batch.len(),
+                            "cannot archive runs, will retry: {error}"
+                        );
+                    }
+                    history.backlog().finish(batch);
+                }
+            };
+            std::thread::Builder::new().name("archiver".to_owned()).spawn(work)?;
+        }
+        Ok(archiver)
+    }
+
+    pub fn archive(&self, run: RunNo) {
+        self.history.backlog().add(run);
+    }
+}
+
+impl Drop for Archiver {
+    fn drop(&mut self) {
+        self.history.backlog().close();
+    }
+}
+
+fn archive_batch(
+    history: &ClusterHistory,
+    run_sinks: &RunSinks,
+    batch: &mut Batch,
+) -> Result<(), Error> {
+    let driver = history.driver();
+    let written = if batch.values().any(|progress| *progress == Progress::Unwritten) {
+        write_batch(history, run_sinks, batch)
+    } else {
+        Ok(())
+    };
+    let mut leaving = Vec::new();
+    for (run, progress) in batch.iter_mut() {
+        if *progress == Progress::Written && driver.is_held(*run) {
+            *progress = Progress::Held;
+        }
+        leaving.extend((*progress == Progress::Written).then_some(*run));
+    }
+    if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
+        // This coordinator no longer leads. It keeps the runs until the next leader has them.
+        let has_left = move |state: &State| {
+            leaving.into_iter().filter(|run| state.run(*run).is_none()).collect()
+        };
+        leaving = driver.read(has_left)?;
+    }
+    batch.extend(leaving.into_iter().map(|run| (run, Progress::Done)));
+    written
+}
+
+fn write_batch(
+    history: &ClusterHistory,
+    run_sinks: &RunSinks,
+    batch: &mut Batch,
+) -> Result<(), Error> {
+    let unwritten = batch.iter().filter(|(_, progress)| **progress == Progress::Unwritten);
+    let unwritten: Vec<RunNo> = unwritten.map(|(run, _)| *run).collect();
+    let numbers = unwritten.clone();
+    let (ids, position) = history.driver().read(move |state: &State| {
+        let runs = numbers.into_iter().filter_map(|run| state.run(run));
+        (runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(), state.history_position())
+    })?;
+    let (state, running_trials) = history.driver().copy_of_runs(ids)?;
+    let mut runs = unwritten.into_iter().peekable();
+    while runs.peek().is_some() {
+        let (mut writer, mut added) = (history.writer()?, Vec::new());
+        while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
+            // A new term may report runs that have already left the state.
+            let Some(view) = state.run(run) else {
+                batch.insert(run, Progress::Done);
+                continue;
+            };
+            let view = view.with_running(&running_trials);
+            match isolated(|| add_run(history, &mut writer, &view)) {
+                Ok(record) => added.push((run, record)),
+                Err(error) => {
+                    tracing::error!(run = %view.run_id(), %error, "cannot archive the run, will retry");
+                }
+            }
+        }
+        if added.is_empty() {
+            continue;
+        }
+        history.append(writer, position)?;
+        for (run, record) in added {
+            batch.insert(run, Progress::Written);
+            run_sinks.deliver(history, &record);
+        }
+    }
+    Ok(())
+}
+
+fn add_run(
+    history: &ClusterHistory,
+    writer: &mut HistorySegmentWriter,
+    view: &RunView<'_>,
+) -> Result<RunRecord, Error> {
+    let (record, graph) = record_and_graph(view);
+    let locations = output::locations(view.node_records().map(Ok))?;
+    let is_complete = output::add(history, writer, &record, locations)?;
+    let pipeline = summary(view).pipeline;
+    let manifest = writer.add_archive(!is_complete, |put| {
+        archive::encode(record, &graph, view.node_records().map(Ok), (&pipeline, Vec::new()), put)
+    })?;
+    Ok(manifest.record)
+}

@@ -1,0 +1,300 @@
+//! The finished runs of a cluster.
+//!
+//! They are in segments in the object store. A coordinator's index and its cached blocks can be
+//! deleted at any time. The replicated state counts the changes to the history, so a coordinator
+//! knows without a request whether its index is current.
+
+pub(crate) mod archiver;
+mod backlog;
+mod cache;
+mod compaction;
+mod output;
+pub mod store;
+mod sync;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
+use dagmar_coordinator_core::command::{Command, HistoryLookup};
+use dagmar_coordinator_core::effect::Reply;
+use dagmar_daemon::{clock, spawn_thread};
+use dagmar_runs::RunHistory;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::history::IndexedHistory;
+use dagmar_runs::history::segment::{EntryKind, HistorySegmentWriter, PackedArchive};
+use dagmar_runs::history::segment_index::{
+    BodyKey, BodyKind, BodyLocation, SegmentIndex, StoredSegment,
+};
+use dagmar_runs::logs::LogReader;
+use dagmar_storage::files;
+pub use output::OUTPUT_GRACE_PERIOD;
+
+use self::backlog::Backlog;
+use self::cache::BlockCache;
+use self::store::SegmentStore;
+use self::sync::Rounds;
+use crate::raft::handle::DriverHandle;
+use crate::worker_logs::WorkerLogs;
+
+/// A segment is closed, and no longer merged, when it reaches this size.
+pub const SEGMENT_BYTES: u64 = 8 << 20;
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// For callers that can do without the latest runs.
+const SHORT_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct HistoryConfig<'a> {
+    pub data_dir: &'a Path,
+    pub store: SegmentStore,
+    /// The disk space for blocks of segments; 0 if the store is on the same disk.
+    pub cache_bytes: u64,
+    pub logs: Arc<WorkerLogs>,
+    pub driver: DriverHandle,
+    pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// A handle to the history. Its methods block; call them outside the async runtime.
+#[derive(Clone)]
+pub struct ClusterHistory(Arc<Shared>);
+
+struct Shared {
+    data_dir: PathBuf,
+    store: SegmentStore,
+    index: SegmentIndex,
+    cache: BlockCache,
+    backlog: Backlog,
+    rounds: Rounds,
+    logs: Arc<WorkerLogs>,
+    driver: DriverHandle,
+    is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Held from the proposal of a change until the index has its position.
+    commit_lock: Mutex<()>,
+    /// Held while segments leave the index.
+    segments_lock: Mutex<()>,
+}
+
+const INDEX_FILE: &str = "index";
+const CACHE_DIR: &str = "history-cache";
+const STAGING_DIR: &str = "history-staging";
+
+impl ClusterHistory {
+    /// Opens the index, and starts to follow the store.
+    pub fn start(config: HistoryConfig<'_>) -> Result<ClusterHistory, Error> {
+        let HistoryConfig { data_dir, store, cache_bytes, logs, driver, is_leader } = config;
+        let _ = std::fs::remove_dir_all(data_dir.join(STAGING_DIR));
+        files::create_dir_all(&data_dir.join(STAGING_DIR))?;
+        let (wake, woken) = crossbeam_channel::bounded(1);
+        let shared = Arc::new(Shared {
+            data_dir: data_dir.to_owned(),
+            store,
+            index: SegmentIndex::open(&data_dir.join(INDEX_FILE))?,
+            cache: BlockCache::new(data_dir.join(CACHE_DIR), cache_bytes)?,
+            backlog: Backlog::default(),
+            rounds: Rounds::new(wake),
+            logs,
+            driver,
+            is_leader,
+            commit_lock: Mutex::default(),
+            segments_lock: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&shared);
+        spawn_thread("history", move || sync::serve(&weak, &woken))?;
+        Ok(ClusterHistory(shared))
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        &self.0.data_dir
+    }
+
+    pub fn index(&self) -> &SegmentIndex {
+        &self.0.index
+    }
+
+    pub fn backlog(&self) -> &Backlog {
+        &self.0.backlog
+    }
+
+    pub fn is_leader(&self) -> bool {
+        (self.0.is_leader)()
+    }
+
+    /// The output of a run, from this coordinator's copies or else from the history.
+    pub fn output_of(&self, run: &RunId) -> Arc<dyn LogReader> {
+        Arc::new(output::RunOutputReader::new(self.clone(), run.clone()))
+    }
+
+    /// Makes the index have every run that has left the state by now.
+    pub fn catch_up(&self) -> Result<(), Error> {
+        if self.is_current()? { Ok(()) } else { self.refresh() }
+    }
+
+    /// Like [`catch_up`](Self::catch_up), as far as the store allows.
+    pub fn try_catch_up(&self) -> Result<(), Error> {
+        if !self.is_current()? && !self.0.rounds.is_failing() {
+            // The thread logs the reason.
+            let _ = self.0.rounds.wait(SHORT_SYNC_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Makes the index have every segment in the store, including those that were never committed.
+    pub fn refresh(&self) -> Result<(), Error> {
+        self.0.rounds.wait(SYNC_TIMEOUT)
+    }
+
+    /// What a submission must say about its id. The state refuses it if the index is too far behind.
+    pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
+        // A corrupt index is repaired by the next round.
+        let lookup = || self.index().lookup(run, is_generated);
+        lookup().or_else(|_| self.refresh().and_then(|()| lookup()))
+    }
+
+    fn is_current(&self) -> Result<bool, Error> {
+        let position = Some(self.driver().read(|state| state.history_position())?);
+        // A corrupt index is behind, and the next round repairs it.
+        let is_current = || self.index().position().is_ok_and(|indexed| indexed >= position);
+        Ok(is_current() || {
+            let _own_commit = self.lock_commits();
+            is_current()
+        })
+    }
+
+    /// Removes all archived generations of runs. The first entry carries `details` to the other
+    /// coordinators. The bytes stay until [`erase_removed_runs`](Self::erase_removed_runs).
+    pub fn remove(&self, runs: &BTreeSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
+        let position = self.driver().read(|state| state.history_position())?;
+        let (kind, mut runs) = (EntryKind::Removal(clock::wall()), runs.iter().peekable());
+        while runs.peek().is_some() {
+            let mut writer = self.writer()?;
+            while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
+                let generation = self.index().last_generation(run)?.unwrap_or(0);
+                writer.add(run, generation, kind.clone(), std::mem::take(&mut details))?;
+            }
+            self.append(writer, position)?;
+        }
+        self.commit(Vec::new())
+    }
+
+    /// Records a change to the history in the log, and takes archived runs out of the state.
+    pub(crate) fn commit(&self, runs: Vec<RunNo>) -> Result<(), Error> {
+        let _guard = self.lock_commits();
+        match self.driver().propose(Command::Archived { runs })? {
+            Reply::Created(position) => self.index().advance_to(HistoryPosition(position)),
+            _ => Err(Error::new(Code::Unreachable, "another coordinator has become the leader")),
+        }
+    }
+
+    /// Reads the whole body of an entry; None if it is empty or no longer exists.
+    pub fn read_body(&self, key: &BodyKey) -> Result<Option<Vec<u8>>, Error> {
+        let location = self.index().locate(key)?;
+        location.map(|it| self.read(key, &it, 0..it.range.end - it.range.start)).transpose()
+    }
+
+    /// Reads a part of a body, which may have moved since it was located.
+    fn read(&self, key: &BodyKey, at: &BodyLocation, part: Range<u64>) -> Result<Vec<u8>, Error> {
+        let read = |BodyLocation { segment, range }: &BodyLocation| {
+            let range = range.start + part.start..range.end.min(range.start + part.end);
+            self.0.cache.read(segment, range, |range| self.store().read(segment, range))
+        };
+        match read(at) {
+            Err(error) if error.code == Code::Busy => {
+                if self.index().locate(key)?.as_ref() == Some(at) {
+                    self.refresh()?;
+                }
+                read(&self.index().locate(key)?.ok_or_else(|| removed_error(&key.run))?)
+            }
+            result => result,
+        }
+    }
+
+    fn writer(&self) -> Result<HistorySegmentWriter, Error> {
+        HistorySegmentWriter::new_in(&self.0.data_dir.join(STAGING_DIR))
+    }
+
+    /// Adds a segment to the store and the index. `position` is that of the state from which its
+    /// contents were read.
+    fn append(&self, writer: HistorySegmentWriter, position: HistoryPosition) -> Result<(), Error> {
+        self.replace(&[], writer, position)
+    }
+
+    fn replace(
+        &self,
+        sources: &[StoredSegment],
+        writer: HistorySegmentWriter,
+        position: HistoryPosition,
+    ) -> Result<(), Error> {
+        let mut added = None;
+        if !writer.is_empty() {
+            let segment = writer.finish()?;
+            let stored = self.store().upload(&segment, position)?;
+            // The runs that have just ended are those that people look at.
+            if segment.bytes <= 2 * SEGMENT_BYTES {
+                let bytes = std::fs::read(segment.file.path()).unwrap_or_default();
+                self.0.cache.insert_from(&stored, 0, &bytes);
+            }
+            added = Some(Ok((stored, segment.entries)));
+        }
+        self.index().update(sources, added)?;
+        if !sources.is_empty() {
+            self.0.cache.retain(&self.index().segments()?);
+        }
+        self.store().delete(sources)
+    }
+
+    fn store(&self) -> &SegmentStore {
+        &self.0.store
+    }
+
+    fn logs(&self) -> &WorkerLogs {
+        &self.0.logs
+    }
+
+    fn driver(&self) -> &DriverHandle {
+        &self.0.driver
+    }
+
+    fn lock_commits(&self) -> MutexGuard<'_, ()> {
+        self.0.commit_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_segments(&self) -> MutexGuard<'_, ()> {
+        self.0.segments_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RunHistory for ClusterHistory {
+    fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
+        self.index().generations(run)
+    }
+
+    fn open(&self, run: &RunId, generation: u32) -> Result<Archive, Error> {
+        let key = BodyKey { run: run.clone(), generation, part: BodyKind::Archive };
+        let location = self.index().locate(&key)?.ok_or_else(|| removed_error(run))?;
+        let name = format!("the archive of {run} in {}", self.store().describe(&location.segment));
+        let (history, bytes) = (self.clone(), location.range.end - location.range.start);
+        let read = Box::new(move |part| history.read(&key, &location, part));
+        let archive = Archive::packed(PackedArchive::open(name, bytes, read)?)?;
+        Ok(archive.in_history(Arc::new(self.clone())))
+    }
+
+    fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
+        let bytes = |generation| {
+            let key = BodyKey { run: run.clone(), generation, part: BodyKind::Archive };
+            Ok(self.index().locate(&key)?.map_or(0, |it| it.range.end - it.range.start))
+        };
+        self.generations(run)?.into_iter().map(bytes).sum()
+    }
+
+    fn indexed(&self) -> Result<IndexedHistory, Error> {
+        let (index, unreadable) = (self.index().runs().clone(), self.0.rounds.unreadable());
+        Ok(IndexedHistory { index, unreadable })
+    }
+}
+
+fn removed_error(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("run {run} has been removed")).with_help("dagmar ls --all")
+}

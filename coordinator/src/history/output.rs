@@ -1,0 +1,241 @@
+//! The output of ended runs in the history.
+//!
+//! An entry has the chunks of a run's attempts from one fence to another. The archiver adds what
+//! the leader has. If that is not all, each coordinator adds the rest when it has it, since a
+//! worker may be late, or may have reached only one of them.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::{Range, RangeInclusive};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Fence, RunId, WorkerId};
+use dagmar_common::lease::LogRange;
+use dagmar_common::record::{RunLogEntry, RunRecord, unfold};
+use dagmar_common::time::Span;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::RunHistory;
+use dagmar_runs::history::segment::{EntryKind, HistorySegmentWriter};
+use dagmar_runs::history::segment_index::{BodyKey, BodyKind};
+use dagmar_runs::logs::{LiveOutput, LogReader};
+use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
+use dagmar_storage::log_segments::{LogText, complete_chunks};
+
+use super::{ClusterHistory, SEGMENT_BYTES};
+
+/// How long after the end of a run its missing output is still accepted. Coordinators and workers
+/// keep their own copies of output for this long.
+pub const OUTPUT_GRACE_PERIOD: Span = Span::from_secs(7 * 86_400);
+/// Entries and chunks are closed when they reach these sizes.
+const ENTRY_BYTES: usize = 8 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
+/// The size of one reader's cache of entries. The oldest is evicted first.
+const READER_CACHE_BYTES_MAX: usize = 64 << 20;
+/// The wait before the next look at a run whose output is incomplete. It doubles each time.
+const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+
+type Locations = BTreeMap<Fence, LogRange>;
+
+/// The attempts that have output, or may have some.
+pub(super) fn locations(
+    entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
+) -> Result<Locations, Error> {
+    let mut locations = BTreeMap::new();
+    for entry in entries {
+        unfold::<Error>(entry?, &mut |entry| {
+            if let RunLogEntry::Node(node) = entry {
+                let logs = node.attempts.iter().filter_map(|attempt| attempt.log);
+                let logs = logs.filter(|log| log.length > 0 || log.is_truncated());
+                locations.extend(logs.map(|log| (log.fence, log)));
+            }
+            Ok(())
+        })?;
+    }
+    Ok(locations)
+}
+
+/// Adds the output that this coordinator has and the history lacks. Returns whether that was all.
+pub(super) fn add(
+    history: &ClusterHistory,
+    writer: &mut HistorySegmentWriter,
+    record: &RunRecord,
+    locations: Locations,
+) -> Result<bool, Error> {
+    if locations.is_empty() {
+        return Ok(true);
+    }
+    let (stored, mut is_complete) = (history.index().output_of(&record.run_id)?, true);
+    let (mut fences, mut bytes) = (None::<RangeInclusive<Fence>>, Vec::new());
+    let mut add_entry = |fences, bytes: Vec<u8>| {
+        writer.add(&record.run_id, record.generation, EntryKind::Output(fences), &bytes)
+    };
+    for (fence, location) in locations {
+        let is_stored = stored.iter().any(|key| has_fence(key, fence));
+        let is_added = !is_stored && append_attempt(history, &location, &mut bytes);
+        is_complete &= is_stored || is_added;
+        if is_added {
+            fences = Some(fences.map_or(fence, |range| *range.start())..=fence);
+        }
+        if let Some(full) = fences.take_if(|_| !is_added || bytes.len() >= ENTRY_BYTES) {
+            add_entry(full, std::mem::take(&mut bytes))?;
+        }
+    }
+    fences.map_or(Ok(()), |last| add_entry(last, bytes))?;
+    Ok(is_complete)
+}
+
+/// False if this coordinator has no intact copy, which must not keep the run from being archived.
+fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec<u8>) -> bool {
+    let (mut body, length) = (ChunkBuilder::new(location.fence), bytes.len());
+    let read = history.logs().read_if_available(location, &mut |text| {
+        if body.len() >= CHUNK_BYTES {
+            body.seal_into(bytes);
+        }
+        body.push(text);
+    });
+    let is_read = read.inspect_err(|error| tracing::warn!("{error}")).unwrap_or(false);
+    if is_read {
+        body.seal_into(bytes);
+    } else {
+        bytes.truncate(length);
+    }
+    is_read
+}
+
+fn has_fence(key: &BodyKey, fence: Fence) -> bool {
+    matches!(&key.part, BodyKind::Output(fences) if fences.contains(&fence))
+}
+
+/// Adds the output that archives lack, as it arrives.
+#[derive(Default)]
+pub(super) struct OutputCompleter {
+    /// When to look at each generation again, and the wait after that.
+    backoffs: HashMap<(RunId, u32), (Instant, Duration)>,
+}
+
+impl OutputCompleter {
+    /// Writes at most one segment.
+    pub fn complete(&mut self, history: &ClusterHistory) -> Result<(), Error> {
+        let lacking = history.index().lacking_output(clock::wall().minus(OUTPUT_GRACE_PERIOD))?;
+        self.backoffs.retain(|key, _| lacking.contains_key(key));
+        let now = Instant::now();
+        let due = lacking.into_keys().filter(|key| {
+            !history.driver().quarantine().contains(&key.0)
+                && self.backoffs.get(key).is_none_or(|(due, _)| *due <= now)
+        });
+        let due = Vec::from_iter(due);
+        if due.is_empty() {
+            return Ok(());
+        }
+        let mut writer = history.writer()?;
+        for key in due {
+            let (run, generation) = key.clone();
+            let backoff = self.backoffs.entry(key).or_insert((now, BACKOFF_INITIAL));
+            *backoff = (now + backoff.1, BACKOFF_MAX.min(backoff.1 * 2));
+            let added = isolated(|| {
+                let archive = history.open(&run, generation)?;
+                let locations = locations(archive.entries())?;
+                if add(history, &mut writer, &archive.manifest.record, locations)? {
+                    writer.add(&run, generation, EntryKind::OutputComplete, &[])?;
+                }
+                Ok(())
+            });
+            if let Err(error) = added {
+                tracing::warn!(%run, "cannot archive step logs, will retry: {error}");
+            }
+            if writer.bytes() >= SEGMENT_BYTES {
+                break;
+            }
+        }
+        if writer.is_empty() { Ok(()) } else { history.append(writer, Default::default()) }
+    }
+}
+
+/// Reads one run's output for one call, from the local disk or else from the history.
+pub(super) struct RunOutputReader {
+    history: ClusterHistory,
+    run: RunId,
+    stored: OnceLock<Result<Vec<BodyKey>, Error>>,
+    cache: Mutex<VecDeque<Arc<OutputEntry>>>,
+}
+
+struct OutputEntry {
+    key: BodyKey,
+    bytes: Vec<u8>,
+    /// Sorted by fence.
+    chunks: Vec<(Fence, Range<usize>)>,
+}
+
+impl LogReader for RunOutputReader {
+    fn read(
+        &self,
+        location: &LogRange,
+        consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
+    ) -> Result<(), Error> {
+        let (logs, mut wants_more) = (self.history.logs(), true);
+        let visit = &mut |text: LogText<&[u8]>| wants_more = wants_more && consume(text);
+        if logs.read_if_available(location, visit)? {
+            return Ok(());
+        }
+        let Some(entry) = self.entry_with(location.fence)? else {
+            return logs.read(location, consume);
+        };
+        let first = entry.chunks.partition_point(|(fence, _)| *fence < location.fence);
+        for (_, range) in entry.chunks[first..].iter().take_while(|it| it.0 == location.fence) {
+            let opened = chunk::open_first(&entry.bytes[range.clone()]);
+            let (_, records, _) = opened.map_err(|error| self.damaged(&error))?;
+            records.for_each(&mut *visit);
+        }
+        Ok(())
+    }
+
+    fn read_running(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        self.history.logs().read_running(location, visit)
+    }
+
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
+        self.history.logs().live(fence, from)
+    }
+
+    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
+        self.history.logs().host_faults()
+    }
+}
+
+impl RunOutputReader {
+    pub fn new(history: ClusterHistory, run: RunId) -> Self {
+        RunOutputReader { history, run, stored: OnceLock::new(), cache: Mutex::default() }
+    }
+
+    fn entry_with(&self, fence: Fence) -> Result<Option<Arc<OutputEntry>>, Error> {
+        let stored = self.stored.get_or_init(|| self.history.index().output_of(&self.run));
+        let stored = stored.as_ref().map_err(Error::clone)?;
+        let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else { return Ok(None) };
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(entry) = cache.iter().find(|entry| entry.key == *key) {
+            return Ok(Some(entry.clone()));
+        }
+        while cache.iter().map(|entry| entry.bytes.len()).sum::<usize>() > READER_CACHE_BYTES_MAX {
+            cache.pop_front();
+        }
+        let Some(bytes) = self.history.read_body(key)? else { return Ok(None) };
+        let chunks = complete_chunks(&bytes).map_err(|error| self.damaged(&error))?;
+        if chunks.last().is_none_or(|(_, range)| range.end != bytes.len()) {
+            return Err(self.damaged(&"is truncated"));
+        }
+        cache.push_back(Arc::new(OutputEntry { key: key.clone(), bytes, chunks }));
+        Ok(cache.back().cloned())
+    }
+
+    fn damaged(&self, reason: &dyn std::fmt::Display) -> Error {
+        Error::new(Code::Damaged, "cannot read the log of this step")
+            .with_detail(format!("the archived output of {} {reason}", self.run))
+    }
+}

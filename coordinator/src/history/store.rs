@@ -1,0 +1,137 @@
+//! History segments in an object store.
+//!
+//! The name of a segment is `history/POSITION-RANDOM`. Whatever was archived or removed after the
+//! state had a position is in the segments from that position on, which is all that a restore reads.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::Path;
+
+use dagmar_api::new_request_id;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::HistoryPosition;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::history::segment::{FinishedSegment, HistoryEntry, PackedArchive, read_contents};
+use dagmar_runs::history::segment_index::StoredSegment;
+use dagmar_storage::{SharedStore, files};
+use tokio::runtime::Handle;
+
+pub const HISTORY_DIR: &str = "history";
+/// Requests that are sent at the same time.
+pub(super) const CONCURRENCY: usize = 8;
+
+/// All methods block; call them outside the async runtime.
+#[derive(Clone)]
+pub struct SegmentStore {
+    store: SharedStore,
+    runtime: Handle,
+}
+
+impl SegmentStore {
+    pub fn new(store: SharedStore, runtime: Handle) -> Self {
+        SegmentStore { store, runtime }
+    }
+
+    /// The store of a coordinator that has no shared one: its data directory.
+    pub fn local(data_dir: &Path, runtime: Handle) -> Result<Self, Error> {
+        let store = SharedStore::open(&format!("file://{}", data_dir.display()))?;
+        Ok(SegmentStore::new(store, runtime))
+    }
+
+    /// Moves the segments of a data directory into this store.
+    pub fn take_over(&self, data_dir: &Path) -> Result<(), Error> {
+        for segment in SegmentStore::local(data_dir, self.runtime.clone())?.list()? {
+            let path = data_dir.join(key(&segment));
+            self.upload_as(&segment, &path)?;
+            files::remove_if_exists(&path)?;
+        }
+        Ok(())
+    }
+
+    pub fn list(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+        let files = self.runtime.block_on(self.store.list_with_sizes(HISTORY_DIR, ""))?;
+        let segments = files.into_iter().map(|(name, bytes)| StoredSegment { name, bytes });
+        Ok(segments.filter(|segment| position_of(segment).is_some()).collect())
+    }
+
+    /// Stores a segment durably under a new name.
+    pub fn upload(
+        &self,
+        segment: &FinishedSegment,
+        position: HistoryPosition,
+    ) -> Result<StoredSegment, Error> {
+        let name = format!("{:020}-{:032x}", position.0, new_request_id()?.0);
+        let stored = StoredSegment { name, bytes: segment.bytes };
+        self.upload_as(&stored, segment.file.path()).map(|()| stored)
+    }
+
+    fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
+        self.runtime.block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
+        // The only other copy is deleted next, and some stores expose partial objects.
+        self.contents(segment).map(drop)
+    }
+
+    /// Fails with [`Code::Busy`] if the segment no longer exists.
+    pub fn read(&self, segment: &StoredSegment, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        let bytes = self.runtime.block_on(self.store.get_range_if_exists(&key(segment), range))?;
+        bytes.ok_or_else(|| {
+            Error::new(Code::Busy, format!("{} has just been replaced", self.describe(segment)))
+                .with_help("try again")
+        })
+    }
+
+    pub fn contents(&self, segment: &StoredSegment) -> Result<Vec<HistoryEntry>, Error> {
+        read_contents(&self.describe(segment), segment.bytes, &|range| self.read(segment, range))
+    }
+
+    /// The contents of a few segments, in their order.
+    pub fn contents_of(&self, segments: &[StoredSegment]) -> Vec<Result<Vec<HistoryEntry>, Error>> {
+        concurrently(segments, |segment| self.contents(segment))
+    }
+
+    /// Opens an archive without an index or a cache.
+    pub fn open(&self, segment: &StoredSegment, entry: &HistoryEntry) -> Result<Archive, Error> {
+        let name = format!("the archive of {} in {}", entry.run, self.describe(segment));
+        let (store, segment, Range { start, end }) =
+            (self.clone(), segment.clone(), entry.body.clone());
+        let read =
+            move |range: Range<u64>| store.read(&segment, start + range.start..start + range.end);
+        Archive::packed(PackedArchive::open(name, end - start, Box::new(read))?)
+    }
+
+    pub fn delete(&self, segments: &[StoredSegment]) -> Result<(), Error> {
+        let delete =
+            |segment: &StoredSegment| self.runtime.block_on(self.store.remove_file(&key(segment)));
+        segments.chunks(CONCURRENCY).flat_map(|chunk| concurrently(chunk, delete)).collect()
+    }
+
+    pub fn describe(&self, segment: &StoredSegment) -> String {
+        format!("{} of {}", key(segment), self.store.url())
+    }
+}
+
+/// None for an object that is not a segment.
+pub fn position_of(segment: &StoredSegment) -> Option<HistoryPosition> {
+    let (position, random) = segment.name.split_once('-')?;
+    u128::from_str_radix(random, 16).ok().and(position.parse().ok()).map(HistoryPosition)
+}
+
+fn key(segment: &StoredSegment) -> String {
+    format!("{HISTORY_DIR}/{}", segment.name)
+}
+
+fn concurrently<R: Send>(
+    segments: &[StoredSegment],
+    work: impl Fn(&StoredSegment) -> R + Sync,
+) -> Vec<R> {
+    std::thread::scope(|scope| {
+        let spawn = |segment| std::thread::Builder::new().spawn_scoped(scope, || work(segment));
+        let threads = Vec::from_iter(segments.iter().map(spawn));
+        let results = threads.into_iter().zip(segments).map(|(thread, segment)| match thread {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            // This thread does the work of one that cannot start.
+            Err(_) => work(segment),
+        });
+        results.collect()
+    })
+}

@@ -1,0 +1,191 @@
+//! The thread that keeps a coordinator's index equal to the store, and compacts while it leads.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::error::{Code, Error};
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::history::UnreadableArchive;
+use dagmar_runs::history::segment_index::{SegmentContents, StoredSegment};
+
+use super::compaction::Compactor;
+use super::output::OutputCompleter;
+use super::store::CONCURRENCY;
+use super::{ClusterHistory, Shared};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A round starts again if a segment is merged while it is being read.
+const ATTEMPTS_MAX: u32 = 5;
+/// Indexing this much takes longer than a caller should wait.
+const REBUILD_BYTES: u64 = 256 << 20;
+
+/// The progress of the thread, for those who wait for it.
+pub(super) struct Rounds {
+    wake: Sender<()>,
+    status: Mutex<Status>,
+    finished: Condvar,
+}
+
+#[derive(Default)]
+struct Status {
+    started: u64,
+    finished: u64,
+    /// Of the last round.
+    error: Option<Error>,
+    unreadable: Vec<UnreadableArchive>,
+    /// The percentage done of a long round.
+    rebuilt: Option<u64>,
+}
+
+impl Rounds {
+    pub fn new(wake: Sender<()>) -> Self {
+        Rounds { wake, status: Mutex::default(), finished: Condvar::new() }
+    }
+
+    /// Waits for a round that starts after this call.
+    pub fn wait(&self, timeout: Duration) -> Result<(), Error> {
+        let status = self.status();
+        let round = status.started + 1;
+        // A full channel wakes the thread just as well.
+        let _ = self.wake.try_send(());
+        let is_pending = |status: &mut Status| status.finished < round && status.rebuilt.is_none();
+        let waited = self.finished.wait_timeout_while(status, timeout, is_pending);
+        let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if let Some(percent) = status.rebuilt {
+            let message = format!("the index of finished runs is being rebuilt: {percent}% done");
+            return Err(Error::new(Code::Busy, message)
+                .with_detail("live runs continue, and due runs start when it is complete")
+                .with_help("try again in a few minutes"));
+        }
+        match &status.error {
+            Some(error) => Err(error.clone()),
+            None if status.finished >= round => Ok(()),
+            None => Err(Error::new(Code::Unreachable, "cannot read the finished runs in time")
+                .with_help("dagmar doctor --on ADDRESS    checks the store")),
+        }
+    }
+
+    pub fn is_failing(&self) -> bool {
+        self.status().error.is_some()
+    }
+
+    pub fn unreadable(&self) -> Vec<UnreadableArchive> {
+        self.status().unreadable.clone()
+    }
+
+    fn report_progress(&self, done: u64, total: u64) {
+        if total >= REBUILD_BYTES && self.status().rebuilt.replace(done * 100 / total).is_none() {
+            tracing::info!(bytes = total, "rebuilding the index of finished runs");
+            self.finished.notify_all();
+        }
+    }
+
+    fn run(&self, round: impl FnOnce() -> Result<Vec<UnreadableArchive>, Error>) -> bool {
+        let started_at = Instant::now();
+        self.status().started += 1;
+        let result = round();
+        let mut status = self.status();
+        match &result {
+            Ok(unreadable) => {
+                for segment in unreadable.iter().filter(|it| !status.unreadable.contains(it)) {
+                    tracing::error!("some finished runs cannot be read: {}", segment.message);
+                }
+                if status.rebuilt.is_some() {
+                    let seconds = started_at.elapsed().as_secs();
+                    tracing::info!(seconds, "rebuilt the index of finished runs");
+                }
+                status.unreadable.clone_from(unreadable);
+            }
+            Err(error) if status.error.is_none() => {
+                tracing::warn!("cannot read the finished runs in the store, will retry: {error}");
+            }
+            Err(_) => {}
+        }
+        (status.finished, status.rebuilt, status.error) = (status.started, None, result.err());
+        self.finished.notify_all();
+        status.error.is_none()
+    }
+
+    fn status(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Serves until the history is dropped.
+pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
+    let (mut compactor, mut output) = (Compactor::default(), OutputCompleter::default());
+    while let Some(history) = history.upgrade().map(ClusterHistory) {
+        let mut has_more = false;
+        if history.0.rounds.run(|| isolated(|| sync(&history))) {
+            let maintained = isolated(|| {
+                output.complete(&history)?;
+                if (history.0.is_leader)() { compactor.compact(&history) } else { Ok(false) }
+            });
+            has_more = maintained.unwrap_or_else(|error| {
+                tracing::warn!("cannot compact the finished runs, will retry: {error}");
+                false
+            });
+        }
+        drop(history);
+        let wait = if has_more { Duration::ZERO } else { POLL_INTERVAL };
+        if woken.recv_timeout(wait) == Err(RecvTimeoutError::Disconnected) {
+            return;
+        }
+    }
+}
+
+/// Returns the segments that cannot be read.
+fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
+    let position = history.driver().read(|state| state.history_position())?;
+    let _guard = history.lock_segments();
+    let mut attempt = 1;
+    loop {
+        if history.index().repair()? {
+            tracing::warn!("the index of finished runs was corrupt");
+        }
+        match apply_listing(history) {
+            Err(error) if error.code == Code::Busy && attempt < ATTEMPTS_MAX => attempt += 1,
+            Err(error) => return Err(error),
+            Ok(unreadable) => return history.index().set_complete(position).map(|()| unreadable),
+        }
+    }
+}
+
+fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
+    let (index, store) = (history.index(), history.store());
+    // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
+    let (known, mut listed) = (index.segments()?, store.list()?);
+    // A listing is not atomic, and can miss both a merged segment and its replacement.
+    if listed != known {
+        listed.extend(store.list()?);
+    }
+    let dropped: Vec<StoredSegment> = known.difference(&listed).cloned().collect();
+    // The newest first, since people look for those.
+    let mut added: Vec<StoredSegment> = listed.difference(&known).cloned().collect();
+    added.reverse();
+
+    let (total, mut done) = (added.iter().map(|segment| segment.bytes).sum(), 0);
+    let mut unreadable = Vec::new();
+    let mut fetch = |segments: &[StoredSegment]| {
+        history.0.rounds.report_progress(done, total);
+        let mut fetched: Vec<Result<SegmentContents, Error>> = Vec::new();
+        for (segment, contents) in segments.iter().zip(store.contents_of(segments)) {
+            done += segment.bytes;
+            match contents {
+                Err(error) if matches!(error.code, Code::Damaged | Code::Newer) => {
+                    unreadable.push(UnreadableArchive { run: None, message: error.message });
+                }
+                contents => fetched.push(contents.map(|entries| (segment.clone(), entries))),
+            }
+        }
+        fetched
+    };
+    if dropped.is_empty() {
+        added.chunks(CONCURRENCY).try_for_each(|segments| index.update(&[], fetch(segments)))?;
+    } else {
+        index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
+    }
+    history.0.cache.retain(&index.segments()?);
+    Ok(unreadable)
+}
