@@ -8,6 +8,7 @@ pub mod daemon;
 mod free_space;
 pub mod grpc;
 pub mod live_runs;
+mod monitoring;
 mod pipelines;
 pub mod quarantine;
 pub mod raft;

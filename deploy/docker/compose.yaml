@@ -36,6 +36,9 @@ services:
     user: root
     restart: unless-stopped
     command: [worker, --data, /data, --join, coordinator, --token-file, /invitation/token]
+    # Only for other containers of this network, such as Prometheus.
+    environment: {DAGMAR_METRICS_LISTEN: "0.0.0.0:7430"}
+    expose: ["7430"]
     volumes: [/data, "invitation:/invitation:ro"]
     depends_on:
       invitation: {condition: service_completed_successfully}

@@ -38,6 +38,26 @@ job "dagmar-workers" {
   }
 
   group "worker" {
+    network {
+      port "metrics" {
+        static = 7430
+      }
+    }
+
+    # For Prometheus. The check is of liveness: a worker waits for a coordinator that is down.
+    service {
+      name     = "dagmar-worker"
+      port     = "metrics"
+      provider = "nomad"
+
+      check {
+        type     = "http"
+        path     = "/healthz"
+        interval = "10s"
+        timeout  = "5s"
+      }
+    }
+
     restart {
       attempts = 10
       interval = "10m"
@@ -62,6 +82,7 @@ job "dagmar-workers" {
           "--task-user", var.task_user,
           "--token-file", "/etc/dagmar/token",
           "--cache-size", var.cache_size,
+          "--metrics-listen", "0.0.0.0:7430",
         ], [for url in var.allowed_inputs : "--allow-input=${url}"])
       }
 

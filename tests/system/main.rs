@@ -22,6 +22,7 @@ mod full_disks;
 mod git;
 mod make;
 mod mlflow;
+mod monitoring;
 mod out_of_memory;
 mod outages;
 mod postgres;

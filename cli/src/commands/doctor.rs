@@ -10,6 +10,7 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunState;
 use dagmar_common::record::display::{format_bytes, format_count};
+use dagmar_proto::v1;
 use dagmar_runs::Retention as _;
 use serde_json::json;
 
@@ -17,6 +18,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::error;
+use crate::render::text::escaped;
 use crate::session::{Session, print_json, stdout};
 use crate::source;
 
@@ -52,6 +54,15 @@ pub fn execute(
     ];
     checks.extend(arguments.file.as_deref().map(|file| ("pipeline", pipeline(session, file))));
     checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
+    let health = cluster.map(Client::health);
+    match &health {
+        Some(Ok(results)) => checks.extend(coordinator_checks(results)),
+        // Usually the same error as that of the cluster's status.
+        Some(Err(error)) if checks.last().is_some_and(|(_, status)| status.is_ok()) => {
+            checks.push(("health", Err(error.clone())));
+        }
+        _ => {}
+    }
     let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
     let exit = if is_healthy { Exit::Success } else { Exit::Failed };
     if arguments.output == OutputFormat::Json {
@@ -67,7 +78,7 @@ pub fn execute(
         match check {
             Ok(result) => writeln!(out, "✓ {name:<12} {result}")?,
             Err(failure) => {
-                writeln!(out, "✗ {name:<12} {failure}")?;
+                writeln!(out, "✗ {name:<12} {}", escaped(&failure.to_string()))?;
                 for line in error::lines(&failure, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
                 }
@@ -170,4 +181,28 @@ fn cluster_status(cluster: &Client) -> Check {
         "{workers} connected, {disconnected} disconnected, {}",
         format_count(live_runs, "live run")
     ))
+}
+
+/// The coordinators' own health checks: one line for a check that all pass, else one for each that
+/// fails it.
+fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
+    let mut lines: Vec<(&str, Check)> = Vec::new();
+    for name in results.iter().map(|result| result.name.as_str()) {
+        if lines.iter().any(|(listed, _)| *listed == name) {
+            continue;
+        }
+        let results = || results.iter().filter(|result| result.name == name);
+        if results().all(|result| result.error.is_none()) {
+            let coordinators = format_count(results().count() as u64, "coordinator");
+            lines.push((name, Ok(format!("passes on {coordinators}"))));
+        }
+        lines.extend(results().filter_map(|result| {
+            let mut error = Error::from(result.error.clone()?);
+            if !result.coordinator.is_empty() {
+                error.message = format!("{}: {}", result.coordinator, error.message);
+            }
+            Some((name, Err(error)))
+        }));
+    }
+    lines
 }

@@ -114,6 +114,11 @@ impl SharedStore {
         Ok(SharedStore { url, store, prefix, directory: mounted })
     }
 
+    /// Declares the counter of errors, for a process that serves metrics.
+    pub fn register_metrics() {
+        errors::register_counter();
+    }
+
     /// True if only this process can use the store.
     pub fn is_private(&self) -> bool {
         self.url == "memory:"
@@ -136,6 +141,7 @@ impl SharedStore {
     }
 
     fn timeout_error(&self, waited: Duration) -> Error {
+        errors::count("reading", Code::Unreachable);
         Error::new(Code::Unreachable, format!("{} is unreachable", self.url))
             .with_detail(format!("no response within {} seconds", waited.as_secs()))
             .with_help(errors::endpoint_help(&self.url))
@@ -287,8 +293,11 @@ impl SharedStore {
         Ok(self.store.put(key, bytes.into()).await.map(|_| ()))
     }
 
+    /// Every request that fails passes through here, and is counted.
     fn error(&self, operation: &str, error: &StoreError) -> Error {
-        errors::error(&self.url, operation, error)
+        let error = errors::error(&self.url, operation, error);
+        errors::count(operation, error.code);
+        error
     }
 
     /// Uploads the missing blobs. When this returns, all of them can be fetched (decision 0039).
@@ -402,6 +411,7 @@ impl SharedStore {
     fn read_error(&self, blob: Digest, error: &StoreError) -> Error {
         match error {
             StoreError::NotFound { .. } if !errors::is_missing_bucket(error) => {
+                errors::count("reading", Code::NotFound);
                 Error::new(Code::NotFound, format!("blob {blob} not found in {}", self.url))
                     .with_help(HELP_RESUBMIT)
                     .with_help(HELP_RETRY_STEP)
@@ -411,6 +421,7 @@ impl SharedStore {
     }
 
     fn damaged(&self, blob: Digest) -> Error {
+        errors::count("reading", Code::Damaged);
         Error::new(Code::Damaged, format!("blob {blob} is corrupt in {}", self.url))
     }
 

@@ -21,6 +21,33 @@ const EXPIRED: [&str; 5] = [
 const CLOCK_SKEW: [&str; 2] = ["RequestTimeTooSkewed", "Request date header too old"];
 const MISSING_BUCKET: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 
+const ERRORS_METRIC: &str = "dagmar_store_errors_total";
+
+/// All series start at zero, so that `increase` sees the first error.
+pub fn register_counter() {
+    metrics::describe_counter!(ERRORS_METRIC, "Number of errors of the shared store");
+    for operation in ["reading", "writing", "listing", "removing"] {
+        for code in [Code::Unreachable, Code::Forbidden, Code::NotFound] {
+            counter(operation, code).increment(0);
+        }
+    }
+    counter("reading", Code::Damaged).increment(0);
+}
+
+pub fn count(operation: &str, code: Code) {
+    counter(operation, code).increment(1);
+}
+
+fn counter(operation: &str, code: Code) -> metrics::Counter {
+    let reason = match code {
+        Code::Forbidden => "denied",
+        Code::NotFound => "not_found",
+        Code::Damaged => "corrupt",
+        _ => "unavailable",
+    };
+    metrics::counter!(ERRORS_METRIC, "operation" => operation.to_owned(), "reason" => reason)
+}
+
 /// `operation` is writing, reading, listing or removing.
 pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
     let reason = cause(error);

@@ -91,6 +91,10 @@ impl Alerts {
         pending
     }
 
+    pub fn pending_count(&self) -> usize {
+        self.outbox.values().map(BTreeMap::len).sum()
+    }
+
     pub fn is_pending(&self, number: u64) -> bool {
         self.outbox.values().any(|rows| rows.contains_key(&number))
     }

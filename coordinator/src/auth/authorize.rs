@@ -247,6 +247,11 @@ impl Authorizer {
             Ok(caller) => caller,
             // A joining member may present the certificate of an earlier membership.
             Err(_) if access == roles::MethodAccess::Public => Caller::Anonymous,
+            // Valid credentials, but revocations are unknown until there is a leader. So is the rest
+            // of the state: the caller learns only about this process.
+            Err(error) if error.code == Code::Unreachable && roles::is_diagnostic(path) => {
+                return Ok(Caller::Anonymous);
+            }
             Err(error) => return Err(error),
         };
         let Some(min_role) = access.min_role() else { return Ok(caller) };
@@ -309,8 +314,8 @@ impl Authorizer {
                 claims.not_after.rfc3339()
             )));
         }
-        let is_peer = claims.member.as_ref().is_some_and(|member| member.role == Role::Peer);
-        if !is_peer && !self.revocations.is_loaded() {
+        let member = claims.member.as_ref().filter(|member| member.cluster == self.cluster);
+        if member.is_some_and(|member| member.role != Role::Peer) && !self.revocations.is_loaded() {
             return Err(Error::new(Code::Unreachable, "the cluster has no leader yet")
                 .with_help("try again in a moment"));
         }

@@ -11,6 +11,7 @@ const OPERATORS: &[Role] = &[Operator, Admin];
 const ADMINS: &[Role] = &[Admin];
 const WORKERS: &[Role] = &[Worker];
 const PEERS: &[Role] = &[Peer];
+const VIEWERS_AND_PEERS: &[Role] = &[Viewer, Submitter, Operator, Admin, Peer];
 const VIEWERS_AND_WORKERS: &[Role] = &[Viewer, Submitter, Operator, Admin, Worker];
 
 /// Who may call a method.
@@ -26,6 +27,8 @@ use MethodAccess::{Public, Roles};
 pub const RENEW: &str = "/dagmar.v1.AccessService/RenewCertificate";
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 const READ_ARTIFACT: &str = "/dagmar.v1.RunService/ReadArtifact";
+const GET_HEALTH: &str = "/dagmar.v1.ClusterService/GetHealth";
+const METRICS: &str = "/metrics";
 /// The methods that need the shared store.
 pub const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 
@@ -105,6 +108,7 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.AccessService/CreateToken", Roles(ADMINS)),
     ("/dagmar.v1.AccessService/RemoveMember", Roles(ADMINS)),
     ("/dagmar.v1.ClusterService/GetStatus", Roles(VIEWERS)),
+    (GET_HEALTH, Roles(VIEWERS_AND_PEERS)),
     ("/dagmar.v1.ClusterService/ListMembers", Roles(VIEWERS_AND_WORKERS)),
     ("/dagmar.v1.ClusterService/TransferLeadership", Roles(OPERATORS)),
     ("/dagmar.v1.ClusterService/RemoveCoordinator", Roles(ADMINS)),
@@ -112,16 +116,18 @@ const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.ClusterService/GetBackup", Roles(ADMINS)),
     ("/dagmar.v1.PeerService/Handshake", Roles(PEERS)),
     ("/dagmar.v1.PeerService/AddLearner", Roles(PEERS)),
+    ("/dagmar.v1.PeerService/ReportFailure", Roles(PEERS)),
     ("/dagmar.v1.PeerService/SendRaftMessages", Roles(PEERS)),
     ("/dagmar.v1.PeerService/InstallSnapshot", Roles(PEERS)),
     ("/grpc.health.v1.Health/Check", Roles(VIEWERS_AND_WORKERS)),
     ("/grpc.health.v1.Health/Watch", Roles(VIEWERS_AND_WORKERS)),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
-    // Health checks reveal nothing but yes or no.
+    // Health checks reveal nothing but the names of the checks that fail.
     ("/livez", Public),
+    ("/healthz", Public),
     ("/readyz", Public),
-    ("/metrics", Roles(VIEWERS)),
+    (METRICS, Roles(VIEWERS)),
 ];
 
 /// None if there is no such path.
@@ -131,6 +137,16 @@ pub fn required_access(path: &str) -> Option<MethodAccess> {
     }
     let path = if serves_artifact(path) { READ_ARTIFACT } else { path };
     METHOD_ACCESS.iter().find(|(method, _)| *method == path).map(|(_, access)| *access)
+}
+
+/// The path as a constant, if it is that of a method.
+pub fn known_path(path: &str) -> Option<&'static str> {
+    METHOD_ACCESS.iter().map(|(method, _)| *method).find(|method| *method == path)
+}
+
+/// Whether this is how an operator finds out why a coordinator has no leader.
+pub fn is_diagnostic(path: &str) -> bool {
+    [GET_HEALTH, METRICS].contains(&path)
 }
 
 /// Methods that only the leader can serve, by service or by name. All coordinators serve the

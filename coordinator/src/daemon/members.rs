@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-use super::{CoordinatorAction, CoordinatorArguments, open_log, recovery, spawn_error};
+use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery, spawn_error};
 use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
 use crate::background::archive_mirror::ArchiveMirror;
@@ -23,10 +23,10 @@ use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::open::random_u128;
+use crate::raft::open::{OpenLog, SINGLE_REPLICA, random_u128};
 use crate::raft::peers::{
-    JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster, maintain_membership,
-    monitor_store, replica_id_of, storage_id,
+    FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster,
+    maintain_membership, read_storage_id, replica_id_of, storage_id,
 };
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The parts of a daemon that deal with its peers.
 pub struct ClusterMember {
     pub roster: Arc<Roster>,
-    network: Arc<PeerNetwork>,
+    pub network: Arc<PeerNetwork>,
     log_dir: PathBuf,
     is_stopping: Arc<AtomicBool>,
 }
@@ -103,7 +103,15 @@ impl ClusterMember {
             };
             (roster, InitialLog::Joining(joining))
         } else {
-            let log = open_log(data_dir)?;
+            let log = OpenLog::open(&log).map_err(|error| {
+                if let Some(cause) = FailureCause::of_log(&error) {
+                    // A coordinator that started alone has no file with its id.
+                    let storage = read_storage_id(&log).ok().flatten();
+                    let replica = storage.map_or(SINGLE_REPLICA, replica_id_of);
+                    network.report_failure(addresses, replica, cause);
+                }
+                log_error(data_dir, &error)
+            })?;
             let roster = roster(log.owner.replica);
             roster.set_cluster(log.owner.cluster);
             (roster, InitialLog::Open(Box::new(log)))
@@ -165,9 +173,6 @@ pub fn start_mirror_and_backups(
     runtime: &Runtime,
     roster: Option<Arc<Roster>>,
 ) -> Result<(Arc<ArchiveMirror>, Arc<Backups>), Error> {
-    if let Some(roster) = &roster {
-        runtime.spawn(monitor_store(store.clone(), roster.clone()));
-    }
     let (peers, quarantine) = (roster.clone(), driver.quarantine().clone());
     let backups = Arc::new(Backups {
         store: store.clone(),
@@ -177,6 +182,7 @@ pub fn start_mirror_and_backups(
         is_leader: Box::new(move || {
             roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local)
         }),
+        covered_until: Default::default(),
     });
     let mirror = backups.clone().start().and_then(|()| {
         let (history, runtime) = (history.clone(), runtime.handle().clone());

@@ -2,7 +2,6 @@
 
 mod arguments;
 mod file_ownership;
-mod health_and_metrics;
 mod members;
 mod recovery;
 
@@ -21,6 +20,7 @@ use dagmar_client::connection::{Address, DEFAULT_PORT, install_crypto_provider};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
+use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_runs::RunHistory;
 use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
@@ -51,10 +51,11 @@ use crate::grpc::pools::PoolGrpc;
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
+use crate::monitoring::{self, Monitor, Subjects};
 use crate::pipelines::{Launcher, Pipelines};
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
-use crate::raft::open::OpenLog;
+use crate::raft::open::{OpenError, OpenLog};
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
 use crate::{ClusterBackend, Coordinator, CoordinatorConfig, web};
@@ -138,7 +139,7 @@ fn run_daemon(
     let (members, initial_log) =
         ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
     files::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes())?;
-    let metrics = health_and_metrics::install_recorder()?;
+    let recorder = Recorder::install()?;
     let (history, output) =
         (RunHistory::at(data_dir), Arc::new(WorkerLogs::open(&data_dir.join("output"))?));
     let roster = members.as_ref().map(|members| members.roster.clone());
@@ -182,7 +183,7 @@ fn run_daemon(
         mirror,
         blobs.clone(),
         output.clone(),
-        backups,
+        backups.clone(),
         destinations.clone(),
     );
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
@@ -205,8 +206,17 @@ fn run_daemon(
         .map_err(|error| spawn_error(&error))?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
-    let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());
-    let monitoring_routes = health_and_metrics::routes(driver, data_dir, metrics, roster);
+    let subjects = Subjects {
+        driver: driver.clone(),
+        data_dir: data_dir.to_owned(),
+        roster,
+        backups,
+        pipelines: pipelines.clone(),
+    };
+    let monitor = Monitor::start(subjects, recorder, runtime.handle())?;
+    let peers = members.as_ref().map(|members| (members.roster.clone(), members.network.clone()));
+    let status =
+        ClusterGrpc::server(&driver, authority.cluster(), data_dir, peers, monitor.clone());
     let advertised = arguments.advertise.as_ref();
     let external = external_address(advertised, address);
     let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
@@ -231,7 +241,7 @@ fn run_daemon(
         arguments.stall_timeout,
     );
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
-    let routes = authorizer.wrap(routes.merge(monitoring_routes));
+    let routes = authorizer.wrap(routes.merge(monitor.routes()));
     let tls = tls::acceptor(data_dir, authority)?;
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
@@ -250,10 +260,10 @@ fn router(
     advertised: Option<&Address>,
 ) -> Result<axum::Router, Error> {
     let routes = add_reflection_and_health(routes)?;
-    Ok(match members {
+    Ok(monitoring::rpc::measure(match members {
         None => routes.into_axum_router(),
         Some(members) => members.add_routes(routes, driver, advertised),
-    })
+    }))
 }
 
 /// A runtime that is never shut down: other threads use it to access the store until the process
@@ -359,11 +369,13 @@ fn server() -> Server {
 }
 
 fn open_log(data_dir: &Path) -> Result<OpenLog, Error> {
-    OpenLog::open_or_create(&data_dir.join("log")).map_err(|error| {
-        Error::new(Code::Storage, "cannot open the coordinator's log")
-            .at(data_dir.display().to_string())
-            .with_detail(error.to_string())
-    })
+    OpenLog::open_or_create(&data_dir.join("log")).map_err(|error| log_error(data_dir, &error))
+}
+
+fn log_error(data_dir: &Path, error: &OpenError) -> Error {
+    Error::new(Code::Storage, "cannot open the coordinator's log")
+        .at(data_dir.display().to_string())
+        .with_detail(error.to_string())
 }
 
 async fn shutdown_signal() {

@@ -18,13 +18,16 @@ use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use dagmar_replica::MembershipChange;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
+use crate::auth::caller::Caller;
+use crate::monitoring::Monitor;
 use crate::raft::backup;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::peers::{MemberStatus, PeerInput, Peers, Roster};
+use crate::raft::peers::{MemberStatus, PeerInput, PeerNetwork, Peers, Roster};
 
 /// The longest wait for the next leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,6 +39,8 @@ pub struct ClusterGrpc {
     started_at: WallTime,
     /// The coordinators of the cluster; None if this one is alone.
     roster: Option<Arc<Roster>>,
+    network: Option<Arc<PeerNetwork>>,
+    monitor: Arc<Monitor>,
     /// The data directory, where backups are staged for download.
     data_dir: PathBuf,
     /// Counts requested backups.
@@ -43,16 +48,38 @@ pub struct ClusterGrpc {
 }
 
 impl ClusterGrpc {
-    pub fn server(
+    pub(crate) fn server(
         handle: &DriverHandle,
         cluster: &str,
         data_dir: &Path,
-        roster: Option<Arc<Roster>>,
+        peers: Option<(Arc<Roster>, Arc<PeerNetwork>)>,
+        monitor: Arc<Monitor>,
     ) -> ClusterServiceServer<ClusterGrpc> {
-        let (handle, cluster, started_at) = (handle.clone(), cluster.to_owned(), clock::wall());
-        let (data_dir, backup_count) = (data_dir.to_owned(), AtomicU64::new(0));
-        let service = ClusterGrpc { handle, cluster, started_at, roster, data_dir, backup_count };
-        ClusterServiceServer::new(service)
+        let (roster, network) = peers.unzip();
+        ClusterServiceServer::new(ClusterGrpc {
+            handle: handle.clone(),
+            cluster: cluster.to_owned(),
+            started_at: clock::wall(),
+            roster,
+            network,
+            monitor,
+            data_dir: data_dir.to_owned(),
+            backup_count: AtomicU64::new(0),
+        })
+    }
+
+    /// The results of the health checks of the other coordinators, as far as they respond.
+    async fn health_of_peers(&self) -> Vec<v1::HealthCheck> {
+        let Some((roster, network)) = self.roster.as_ref().zip(self.network.as_ref()) else {
+            return Vec::new();
+        };
+        let peers = roster.members().into_iter().filter(|it| it.replica != roster.local_id());
+        let mut calls = JoinSet::new();
+        for address in peers.filter(|peer| peer.is_reachable).filter_map(|peer| peer.address) {
+            let network = network.clone();
+            calls.spawn(async move { network.health_of(&address).await });
+        }
+        calls.join_all().await.into_iter().flatten().flatten().collect()
     }
 
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
@@ -106,6 +133,27 @@ impl ClusterService for ClusterGrpc {
             start_time: Some(timestamp(self.started_at)),
             ..status
         }))
+    }
+
+    async fn get_health(
+        &self,
+        request: Request<v1::GetHealthRequest>,
+    ) -> Result<Response<v1::GetHealthResponse>, Status> {
+        let coordinator = self.roster.as_ref().map(|roster| roster.name_of(roster.local_id()));
+        let checks = self.monitor.report().0.into_iter().map(|result| v1::HealthCheck {
+            name: result.check.name.to_owned(),
+            coordinator: coordinator.clone().unwrap_or_default(),
+            is_required: result.check.is_required,
+            error: result.error.as_ref().map(Into::into),
+        });
+        let mut checks: Vec<_> = checks.collect();
+        // This caller may be revoked, which the others would know.
+        let is_unverified = matches!(request.extensions().get(), Some(Caller::Anonymous));
+        if !request.get_ref().local_only && !is_unverified {
+            checks.extend(self.health_of_peers().await);
+        }
+        checks.sort_by(|a, b| a.coordinator.cmp(&b.coordinator));
+        Ok(Response::new(v1::GetHealthResponse { checks }))
     }
 
     async fn list_members(

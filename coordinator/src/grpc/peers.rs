@@ -19,7 +19,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::free_space;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::peers::{PeerHandshake, PeerInput, Peers, Roster, cluster_of, receive};
+use crate::raft::peers::{
+    FailureCause, PeerHandshake, PeerInput, Peers, Roster, cluster_of, receive,
+};
 
 /// Responses to the sender of a snapshot: which chunks exist, and that it is durable.
 const RESPONSES_MAX: usize = 2;
@@ -112,6 +114,20 @@ impl PeerService for PeerGrpc {
                 Err(to_status(&Error::new(Code::Interrupted, "the coordinator is shutting down")))
             }
         }
+    }
+
+    async fn report_failure(
+        &self,
+        request: Request<v1::ReportFailureRequest>,
+    ) -> Result<Response<v1::ReportFailureResponse>, Status> {
+        let request = request.into_inner();
+        let replica = ReplicaId(request.replica_id);
+        let cause = FailureCause::from_proto(request.cause());
+        if let Some(cause) = cause.filter(|cause| self.roster.record_failure(replica, *cause)) {
+            let peer = self.roster.name_of(replica);
+            tracing::error!(peer, cause = cause.label(), "a coordinator exits after a fatal error");
+        }
+        Ok(Response::new(v1::ReportFailureResponse {}))
     }
 
     async fn send_raft_messages(

@@ -1,13 +1,14 @@
 //! Backups of the state: one snapshot file each, in the shared store.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex};
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -24,6 +25,8 @@ const BACKUPS_DIR: &str = "backups";
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// A large state is written less often, so that backups take a small part of the time.
 const IDLE_TO_WORK_RATIO: u32 = 20;
+/// One upload that hangs for a minute must not be followed by twenty without a backup.
+const BACKUP_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const RETAINED_BACKUPS: usize = 10;
 
 /// Writes a copy of the state, as it is now, to a file in `directory`.
@@ -49,16 +52,31 @@ pub struct Backups {
     pub staging_dir: Mutex<PathBuf>,
     /// Whether this coordinator leads.
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The boot time up to which all changes are in a backup, or were another leader's concern.
+    pub covered_until: AtomicU64,
 }
 
 impl Backups {
+    /// How far back the changes go that no backup holds. None unless this coordinator leads.
+    pub fn age(&self) -> Option<Span> {
+        let covered_until = self.covered_until.load(Ordering::Relaxed);
+        (self.is_leader)().then(|| Span(clock::boot().0.saturating_sub(covered_until)))
+    }
+
+    fn cover_until(&self, time: BootTime) {
+        self.covered_until.store(time.0, Ordering::Relaxed);
+    }
+
     /// Stores a backup whenever something has changed, for as long as the driver lives.
     pub fn start(self: Arc<Self>) -> io::Result<()> {
+        self.cover_until(clock::boot());
         let work = move || {
             let (mut last, mut interval, mut was_healthy) = (LogIndex(0), BACKUP_INTERVAL, true);
             loop {
                 std::thread::sleep(interval);
+                let checked_at = clock::boot();
                 if !(self.is_leader)() {
+                    self.cover_until(checked_at);
                     continue;
                 }
                 let Ok(applied) = self.driver.read(|state| state.last_applied()) else { return };
@@ -66,7 +84,10 @@ impl Backups {
                 let stored =
                     if applied == last { Ok(applied) } else { self.store_one(RETAINED_BACKUPS) };
                 match stored {
-                    Ok(index) => (last, was_healthy) = (index, true),
+                    Ok(index) => {
+                        (last, was_healthy) = (index, true);
+                        self.cover_until(checked_at);
+                    }
                     Err(error) => {
                         if was_healthy {
                             tracing::warn!("cannot upload the backup, will retry: {error}");
@@ -74,7 +95,8 @@ impl Backups {
                         was_healthy = false;
                     }
                 }
-                interval = BACKUP_INTERVAL.max(started_at.elapsed() * IDLE_TO_WORK_RATIO);
+                interval = (started_at.elapsed() * IDLE_TO_WORK_RATIO)
+                    .clamp(BACKUP_INTERVAL, BACKUP_INTERVAL_MAX);
             }
         };
         std::thread::Builder::new().name("backup".to_owned()).spawn(work).map(|_| ())

@@ -15,7 +15,7 @@ use crate::raft::store::{RaftLogStore, StoreError};
 /// next.
 const REQUESTS_MAX: usize = 4;
 /// The histogram of durable write latency.
-pub const WRITE_SECONDS: &str = "dagmar_log_write_seconds";
+pub const WRITE_SECONDS: &str = "dagmar_raft_write_duration_seconds";
 /// The longest time after a write until the watermark is fsynced too, however many writes follow.
 const WATERMARK_SYNC_DELAY: Duration = Duration::from_secs(1);
 

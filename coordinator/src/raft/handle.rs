@@ -12,7 +12,7 @@ use dagmar_common::ids::{RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Reply, RunEvent};
-use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::query::{QueueClock, RunningTrials};
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
@@ -39,6 +39,7 @@ pub struct SavedSnapshot {
 pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(StateRead),
+    Inspect(Inspection),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     CopyRun(RunId, Box<dyn FnOnce(State) + Send>),
     /// The last field dangles once the [`Subscription`] is dropped.
@@ -69,6 +70,9 @@ pub type ReplySender = Option<Sender<Reply>>;
 
 /// A read of the state, run on the driver's thread.
 pub type StateRead = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
+
+/// A look at this member's state for metrics. Unlike a read, it does not ask the leader.
+pub type Inspection = Box<dyn FnOnce(&State, &QueueClock) + Send>;
 
 /// The events that a watcher subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ pub mod basics;
 pub mod daemon_config;
 pub mod errors;
 pub mod high_availability;
+pub mod monitoring;
 pub mod quarantine;
 pub mod restore;
 pub mod stalled_clients;

@@ -9,6 +9,7 @@ pub mod dev_cluster;
 pub mod docs;
 pub mod export;
 pub mod isolation;
+pub mod monitoring;
 pub mod project;
 pub mod python;
 pub mod repository;

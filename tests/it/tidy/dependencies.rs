@@ -41,7 +41,7 @@ const OWNERS: &[(&str, &str)] = &[
     ("object_store", "common/storage common/integrations"),
     (
         "tokio tonic",
-        "proto common/api common/client common/storage common/integrations \
+        "proto common/api common/client common/storage common/integrations common/monitoring \
          coordinator coordinator/runs worker standalone cli sdk/rust",
     ),
 ];

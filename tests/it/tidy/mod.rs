@@ -1,5 +1,6 @@
 //! Checks of the repository that rustfmt and clippy cannot make.
 
+mod alerts;
 mod cores;
 mod dependencies;
 mod docs;

@@ -30,9 +30,10 @@ impl HealthCheck {
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy.
-    pub fn run_if_due(&mut self, now: BootTime, driver: &mut WorkerDriver) {
+    /// Returns whether it was due.
+    pub fn run_if_due(&mut self, now: BootTime, driver: &mut WorkerDriver) -> bool {
         if now < self.next_check {
-            return;
+            return false;
         }
         self.next_check = now + CHECK_INTERVAL;
         let evicted = self
@@ -43,15 +44,15 @@ impl HealthCheck {
             if let Err(error) = evicted {
                 tracing::warn!("{error}");
             }
-            match &fault {
-                Some(reason) => {
-                    tracing::error!("worker is unhealthy and not accepting steps: {reason}")
-                }
-                None => tracing::info!("worker is healthy again: the disk has free space"),
-            }
             self.last_fault.clone_from(&fault);
         }
         driver.report_health(fault);
+        true
+    }
+
+    /// What the last check has found.
+    pub fn fault(&self) -> Option<String> {
+        self.last_fault.clone()
     }
 
     fn find_fault(&self) -> Option<(&Path, FileSystemStats, DiskShortage)> {
@@ -62,7 +63,7 @@ impl HealthCheck {
     }
 }
 
-fn measure(directory: &Path) -> Option<FileSystemStats> {
+pub fn measure(directory: &Path) -> Option<FileSystemStats> {
     let stats = statvfs(directory).ok()?;
     Some(FileSystemStats {
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),

@@ -7,6 +7,7 @@ mod identity;
 mod known_coordinators;
 mod lease_stream;
 mod logs;
+mod monitoring;
 mod removals;
 mod retirement;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +37,8 @@ use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
 use health::HealthCheck;
 use lease_stream::LeaseSender;
+use metrics::counter;
+use monitoring::{Monitor, Observation};
 use retirement::{Retirement, RetirementAction};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::sync::{oneshot, watch};
@@ -125,6 +129,10 @@ pub struct WorkerArguments {
     /// Environment variable of the worker that steps can list in `secrets` (repeatable)
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
+    /// Serve /metrics, /healthz and /readyz on this address, such as 0.0.0.0:7430, over plain HTTP
+    /// and without authentication [default: none]
+    #[arg(long, value_name = "ADDRESS", env = "DAGMAR_METRICS_LISTEN")]
+    pub metrics_listen: Option<SocketAddr>,
     #[command(flatten)]
     pub log: LogArguments,
 }
@@ -161,6 +169,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
+    let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
     let run_as = set_up_task_user(arguments.task_user.as_deref(), &data_dir)?;
     let credentials =
         credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
@@ -241,6 +250,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         fault_sender,
         retirement,
         health,
+        monitor,
     };
     let result = daemon.serve(&inputs);
     runtime.shutdown_background();
@@ -260,6 +270,7 @@ struct Daemon {
     fault_sender: watch::Sender<String>,
     retirement: Retirement,
     health: HealthCheck,
+    monitor: Monitor,
 }
 
 impl Daemon {
@@ -267,7 +278,9 @@ impl Daemon {
         let mut outputs = Vec::new();
         loop {
             let now = clock::now();
-            self.health.run_if_due(now.boot, &mut self.driver);
+            if self.health.run_if_due(now.boot, &mut self.driver) {
+                self.monitor.update(self.observe());
+            }
             let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
             let timeout = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
             let first = match events.recv_timeout(timeout) {
@@ -282,7 +295,10 @@ impl Daemon {
                         self.lease_stream = Some((stream, sender));
                     }
                     DaemonEvent::Received(stream, message) => self.driver.received(stream, message),
-                    DaemonEvent::Closed(stream) => self.driver.disconnected(stream),
+                    DaemonEvent::Closed(stream) => {
+                        self.driver.disconnected(stream);
+                        self.lease_stream.take_if(|(current, _)| *current == stream);
+                    }
                     DaemonEvent::RunsRemoved(blobs, reply) => self.purge(&blobs, reply),
                     DaemonEvent::Wake => {}
                     DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
@@ -367,15 +383,13 @@ impl Daemon {
                     // Dropping the sender closes the stream; the connection then opens another one.
                     self.lease_stream.take_if(|(current, _)| *current == stream);
                 }
-                DriverOutput::HostFault(Some(reason)) => {
-                    tracing::error!("cannot start steps: {reason}; retrying");
-                    self.fault = Some(format!("cannot start steps: {reason}"));
+                DriverOutput::HostFault(reason) => {
+                    self.fault = reason.map(|reason| format!("cannot start steps: {reason}"));
                 }
-                DriverOutput::HostFault(None) => {
-                    tracing::info!("steps can start again");
-                    self.fault = None;
+                DriverOutput::StagingFailed(reason) => {
+                    counter!(monitoring::STAGING_FAILURES).increment(1);
+                    tracing::warn!("returning a step: {reason}");
                 }
-                DriverOutput::StagingFailed(reason) => tracing::warn!("returning a step: {reason}"),
                 DriverOutput::Rejected => {
                     let message = "the coordinator rejected this worker";
                     return Err(Error::new(Code::Forbidden, message)
@@ -386,11 +400,22 @@ impl Daemon {
                         .with_help("an empty --data directory, to join as a new worker"));
                 }
                 DriverOutput::SupervisorLost => {
+                    counter!(monitoring::SUPERVISOR_CRASHES).increment(1);
                     tracing::error!("the supervisor process died; its steps will be rescheduled");
                 }
             }
         }
         Ok(())
+    }
+
+    fn observe(&self) -> Observation {
+        Observation {
+            is_connected: self.lease_stream.is_some(),
+            disk_fault: self.health.fault(),
+            host_fault: self.fault.clone(),
+            upload_fault: self.driver.publish_stall_reason(),
+            leases: self.driver.held_fences(),
+        }
     }
 
     fn report_faults(&self) {

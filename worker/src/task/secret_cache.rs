@@ -16,6 +16,8 @@ use dagmar_supervisor::sync::lock;
 
 use crate::run_as;
 
+pub const SECRET_FAILURES: &str = "dagmar_worker_secret_failures_total";
+
 /// A secret is fetched again after this time, since it may have been rotated.
 const TTL: Duration = Duration::from_secs(60);
 /// Beyond this number of caches, the least recently used one is dropped.
@@ -105,6 +107,13 @@ impl SecretCache {
         };
         for (source, names) in self.to_fetch(task) {
             let Some(lookup) = secrets::fetch(source, &names, command) else { continue };
+            // Secrets that are only masked need not exist.
+            let failures = names.iter().zip(&lookup).filter(|(name, lookup)| {
+                lookup.is_err()
+                    && *source == task.secrets.source
+                    && task.secrets.names.iter().any(|required| required == **name)
+            });
+            metrics::counter!(SECRET_FAILURES).increment(failures.count() as u64);
             let fetched_at = Instant::now();
             let names = names.into_iter().map(str::to_owned);
             let cached =

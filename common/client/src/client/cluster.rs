@@ -17,6 +17,13 @@ impl Client {
         Ok(response.members)
     }
 
+    /// The results of the health checks of all reachable coordinators.
+    pub fn health(&self) -> Result<Vec<v1::HealthCheck>, Error> {
+        let mut service = ClusterServiceClient::new(self.connection());
+        let request = v1::GetHealthRequest { local_only: false };
+        Ok(self.call(|_| async move { service.get_health(request).await })?.checks)
+    }
+
     /// Passes the bytes of a backup to `visit`.
     pub fn backup(&self, visit: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());

@@ -177,6 +177,9 @@ impl State {
         let released = self.deployments.change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
+            if let Some(ended) = run.ended.filter(|_| !admitted.is_mocked) {
+                pipeline.results.record(run.status, run.submitted, ended);
+            }
             let is_early = admitted.partition.is_some_and(|it| pipeline.will_schedule(it));
             Some((admitted, is_early))
         });

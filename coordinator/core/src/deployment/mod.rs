@@ -20,8 +20,8 @@ pub use change::{
 pub use objects::{NewObject, ObjectBatch, ObjectId, ObjectPattern, ObjectWatch};
 pub(crate) use pipeline::{AdmittedRun, TriggerEvent};
 pub use pipeline::{
-    Condition, DeployedPipeline, DueRun, MetConditions, PartitionRow, PipelineRun, PipelineVersion,
-    UnassignedSuccess,
+    Condition, DeployedPipeline, DueRun, LatestResults, LatestSuccess, MetConditions, PartitionRow,
+    PipelineRun, PipelineVersion, UnassignedSuccess,
 };
 pub use planner::{Launch, ON_TIME, TriggerWork};
 pub(crate) use table::DeploymentRows;

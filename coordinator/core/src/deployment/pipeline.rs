@@ -8,7 +8,7 @@ use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::RunStatus;
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 
 use super::{Backfill, BackfillState, ObjectWatch};
 use crate::alerts::OpenFailures;
@@ -42,6 +42,7 @@ pub struct DeployedPipeline {
     pub due: VecDeque<DueRun>,
     pub backfills: BTreeMap<u64, Backfill>,
     pub last_run: Option<PipelineRun>,
+    pub results: LatestResults,
     /// The hashes of the latest idempotency keys with their runs, oldest first.
     pub(crate) keyed_runs: VecDeque<(Digest, RunId)>,
     pub(crate) failures: OpenFailures,
@@ -76,6 +77,31 @@ pub struct PipelineRun {
     pub submitted: WallTime,
     /// Whether it was started for a partition that had not ended, and not by a trigger.
     pub is_early: bool,
+}
+
+/// When runs of a pipeline last succeeded and failed, for metrics. Mocked runs do not count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct LatestResults {
+    pub success: Option<LatestSuccess>,
+    pub failure: Option<WallTime>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LatestSuccess {
+    pub ended: WallTime,
+    pub duration: Span,
+}
+
+impl LatestResults {
+    pub(crate) fn record(&mut self, status: RunStatus, submitted: WallTime, ended: WallTime) {
+        match status {
+            RunStatus::Succeeded => {
+                self.success = Some(LatestSuccess { ended, duration: ended.since(submitted) });
+            }
+            RunStatus::Failed => self.failure = Some(ended),
+            RunStatus::Running | RunStatus::Cancelled => {}
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

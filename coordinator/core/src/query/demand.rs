@@ -73,7 +73,7 @@ impl State {
     }
 
     /// The number of waiting trials in each queue, by run slot and queue index.
-    fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
+    pub(super) fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
         let mut waiting = BTreeMap::new();
         let mut free_slots = BTreeMap::new();
         for (slot, run) in self.runs.live() {

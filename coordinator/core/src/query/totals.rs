@@ -1,6 +1,8 @@
 //! Totals over the whole state, for metrics.
 
+use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
+use dagmar_common::time::{Span, WallTime};
 
 use crate::state::State;
 
@@ -12,15 +14,35 @@ pub struct StateTotals {
     pub ready: u64,
     /// Trials that are leased to a worker.
     pub leased: u64,
-    pub workers: u64,
-    /// Workers that are connected.
-    pub workers_ready: u64,
     /// The capacity of the connected workers, and the part of it that trials occupy.
     pub cpu_millis: u64,
     pub cpu_millis_used: u64,
 }
 
+/// The runs that have ended and are still in the state, because their archives are not durable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveBacklog {
+    pub runs: u64,
+    pub oldest_end: Option<WallTime>,
+}
+
+impl ArchiveBacklog {
+    pub fn age(self, now: WallTime) -> Span {
+        self.oldest_end.map_or(Span(0), |end| now.since(end))
+    }
+}
+
 impl State {
+    /// `is_exempt` selects runs that are not meant to be archived.
+    pub fn archive_backlog(&self, is_exempt: impl Fn(&RunId) -> bool) -> ArchiveBacklog {
+        let mut backlog = ArchiveBacklog::default();
+        for (_, run) in self.runs.live().filter(|(_, run)| !run.is_live() && !is_exempt(&run.id)) {
+            backlog.runs += 1;
+            backlog.oldest_end = backlog.oldest_end.into_iter().chain(run.ended).min();
+        }
+        backlog
+    }
+
     pub fn totals(&self) -> StateTotals {
         let mut totals = StateTotals::default();
         for (_, run) in self.runs.live().filter(|(_, run)| run.status == RunStatus::Running) {
@@ -28,13 +50,9 @@ impl State {
             totals.ready += run.queues.iter().map(|queue| u64::from(queue.len)).sum::<u64>();
             totals.leased += u64::from(run.leases);
         }
-        for worker in self.workers().filter(|worker| !worker.is_removed) {
-            totals.workers += 1;
-            if worker.ready_session.is_some() {
-                totals.workers_ready += 1;
-                totals.cpu_millis += u64::from(worker.cpu_millis);
-                totals.cpu_millis_used += worker.used_cpu_millis;
-            }
+        for worker in self.workers().filter(|worker| worker.ready_session.is_some()) {
+            totals.cpu_millis += u64::from(worker.cpu_millis);
+            totals.cpu_millis_used += worker.used_cpu_millis;
         }
         totals
     }

@@ -699,3 +699,25 @@ fn a_backfill_skips_the_partitions_that_a_new_version_removes() {
     cluster.succeed("p-2024-01-05");
     assert_eq!(cluster.progress(id), (BackfillState::Finished, [1, 0, 4]));
 }
+
+#[test]
+fn the_latest_success_outlasts_later_runs_and_versions() {
+    let mut cluster = Cluster::with(&[("etl", plain())]);
+    let run = cluster.start("etl", None);
+    cluster.set_time(utc(10, 0, 5));
+    cluster.succeed(&run);
+    cluster.set_time(utc(10, 1, 0));
+    cluster.run_and_fail("etl", None);
+    cluster.deploy("etl", plain().max_runs(2));
+    cluster.start("etl", None);
+    let results = cluster.pipeline("etl").results;
+    let success = results.success.expect("a run has succeeded");
+    assert_eq!((success.ended, success.duration), (utc(10, 0, 5), Span::from_secs(300)));
+    assert_eq!(results.failure, Some(utc(10, 1, 0)));
+
+    // The harness archives nothing, so the two runs that have ended are the backlog.
+    let backlog = cluster.harness.state.archive_backlog(|_| false);
+    assert_eq!((backlog.runs, backlog.oldest_end), (2, Some(utc(10, 0, 5))));
+    let backlog = cluster.harness.state.archive_backlog(|id| id.as_str() == run);
+    assert_eq!((backlog.runs, backlog.oldest_end), (1, Some(utc(10, 1, 0))));
+}

@@ -1,6 +1,7 @@
 //! The driver: the one loop that owns a member, feeds it inputs and performs its outputs.
 
 mod counters;
+mod instruments;
 pub mod snapshotting;
 mod watchers;
 
@@ -18,6 +19,7 @@ use dagmar_replica::{OutgoingMessage, RaftRole};
 use thiserror::Error;
 
 use self::counters::EndCounters;
+use self::instruments::Instruments;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
@@ -27,7 +29,7 @@ use crate::background::run_sinks::AlertDispatcher;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{DriverInput, StateRead, WatchFilter};
-use crate::raft::peers::{PeerInput, Peers, ReceivedSnapshot};
+use crate::raft::peers::{FailureCause, PeerInput, Peers, ReceivedSnapshot};
 use crate::raft::worker_transport::WorkerTransport;
 
 /// The retry interval for resetting a watcher that fell behind.
@@ -71,6 +73,7 @@ pub struct Driver<L> {
     parts: DriverParts<L>,
     watchers: Watchers,
     counters: EndCounters,
+    instruments: Instruments,
     inputs: Receiver<DriverInput>,
     worker_events: Vec<(StreamNo, StreamEvent)>,
     is_stopping: bool,
@@ -78,8 +81,15 @@ pub struct Driver<L> {
 
 impl<L: WorkerTransport> Driver<L> {
     pub fn new(parts: DriverParts<L>, inputs: Receiver<DriverInput>) -> Self {
-        let (watchers, counters) = (Watchers::default(), EndCounters::default());
-        Driver { parts, watchers, counters, inputs, worker_events: Vec::new(), is_stopping: false }
+        Driver {
+            parts,
+            watchers: Watchers::default(),
+            counters: EndCounters::default(),
+            instruments: Instruments::default(),
+            inputs,
+            worker_events: Vec::new(),
+            is_stopping: false,
+        }
     }
 
     /// Runs until the driver is stopped or something breaks. Campaigns at once: a single replica
@@ -89,6 +99,10 @@ impl<L: WorkerTransport> Driver<L> {
         // Clients that still wait learn that this driver will not reply.
         for reply_sender in self.parts.member.abandon() {
             reply_to(&reply_sender, Reply::Dropped);
+        }
+        let cause = result.as_ref().err().and_then(FailureCause::of_driver);
+        if let Some((Peers { network, roster, .. }, cause)) = self.parts.peers.as_ref().zip(cause) {
+            network.report_failure(roster.addresses().values(), roster.local_id(), cause);
         }
         result
     }
@@ -184,6 +198,7 @@ impl<L: WorkerTransport> Driver<L> {
                     .for_each(|proposal| member.propose(proposal.command, proposal.reply_to));
             }
             DriverInput::Read(read) => member.read(read),
+            DriverInput::Inspect(inspect) => inspect(member.state(), &self.instruments.queue_clock),
             DriverInput::Freeze(callback) => callback(member.freeze()),
             DriverInput::CopyRun(run, callback) => callback(member.clone_run(&run)),
             DriverInput::Watch(filter, events, alive) => {
@@ -226,11 +241,13 @@ impl<L: WorkerTransport> Driver<L> {
             alerts,
             child_runs,
             transport,
+            peers,
             ..
         } = &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "writing to the log");
+                self.instruments.on_write_started(member);
                 disk.persist(persist);
             }
             MemberOutput::Applied(entry) => {
@@ -242,6 +259,7 @@ impl<L: WorkerTransport> Driver<L> {
                         self.counters.count(event);
                     }
                 }
+                self.instruments.on_applied(member, entry.position);
                 let role_state = member.role_state();
                 if role_state.role == RaftRole::Leader && role_state.term == entry.position.term {
                     alerts.on_applied(role_state.term, member.state().alerts());
@@ -288,6 +306,7 @@ impl<L: WorkerTransport> Driver<L> {
             }
             MemberOutput::RoleChanged(role_state) => {
                 tracing::debug!(?role_state, "role changed");
+                self.instruments.on_role_changed(role_state, peers.as_ref().map(|it| &*it.roster));
                 if role_state.role != RaftRole::Leader {
                     transport.close_all();
                     alerts.on_leadership_lost();

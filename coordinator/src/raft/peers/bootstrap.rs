@@ -38,14 +38,18 @@ enum BootstrapStep {
     RequestAdmission(Address),
 }
 
+pub fn read_storage_id(log_dir: &Path) -> Result<Option<StorageId>, Error> {
+    let stored = files::read_if_exists(&log_dir.join(IDENTITY_FILE))?
+        .and_then(|bytes| u128::from_str_radix(std::str::from_utf8(&bytes).ok()?.trim(), 16).ok());
+    Ok(stored.map(StorageId))
+}
+
 /// Reads or creates the storage id. It is durable before any peer learns of it.
 pub fn storage_id(log_dir: &Path) -> Result<StorageId, Error> {
-    let path = log_dir.join(IDENTITY_FILE);
-    let stored = files::read_if_exists(&path)?
-        .and_then(|bytes| u128::from_str_radix(std::str::from_utf8(&bytes).ok()?.trim(), 16).ok());
-    if let Some(id) = stored {
-        return Ok(StorageId(id));
+    if let Some(id) = read_storage_id(log_dir)? {
+        return Ok(id);
     }
+    let path = log_dir.join(IDENTITY_FILE);
     files::create_dir_all(log_dir)?;
     let id = random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     files::replace_durably(&path, format!("{id:032x}\n").as_bytes())?;

@@ -10,21 +10,19 @@ use crossbeam_channel::bounded;
 use dagmar_client::connection::Address;
 use dagmar_common::ids::ReplicaId;
 use dagmar_replica::{MembershipChange, MembershipChangeError};
-use dagmar_storage::{SharedStore, files};
+use dagmar_storage::files;
 
 use super::roster::{LeaderLocation, MemberStatus, Roster, StateComparison};
 use super::{PeerInput, Peers};
 use crate::raft::handle::{DriverHandle, DriverInput};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The file with the addresses of all members, beside the log.
 const MEMBERS_FILE: &str = "members";
 
 /// Maintains the membership for as long as the driver lives.
 pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_dir: PathBuf) {
-    let (mut was_removed, mut last_comparison, mut is_current) =
-        (false, StateComparison::Equal, false);
+    let mut is_current = false;
     let path = log_dir.with_file_name(MEMBERS_FILE);
     let mut saved = load_addresses(&path);
     roster.restore_addresses(saved.clone());
@@ -43,17 +41,10 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
             )));
             return;
         }
-        let comparison = roster.compare_states();
-        if comparison != std::mem::replace(&mut last_comparison, comparison) {
-            report_divergence(comparison, &driver);
+        if let StateComparison::LocalDiverged(index) = roster.compare_states() {
+            // A driver that has stopped needs no report.
+            let _ = driver.send(DriverInput::Peer(PeerInput::Diverged(index)));
         }
-        if roster.is_removed() && !was_removed {
-            tracing::warn!(
-                "this coordinator was removed from the cluster; stop it, or restart it with an \
-                 empty --data to rejoin"
-            );
-        }
-        was_removed = roster.is_removed();
         if roster.leader() != LeaderLocation::Local {
             continue;
         }
@@ -112,21 +103,6 @@ fn save_addresses(path: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool
     written.inspect_err(|error| tracing::debug!("{error}")).is_ok()
 }
 
-/// Reports a state divergence, and stops this member if it is the one that diverged.
-fn report_divergence(comparison: StateComparison, driver: &DriverHandle) {
-    match comparison {
-        StateComparison::Equal => {}
-        StateComparison::Undecided(index) => tracing::error!(
-            "the states of two coordinators diverged at or before entry {index}; a third \
-             coordinator is needed to determine which state is correct"
-        ),
-        StateComparison::LocalDiverged(index) => {
-            // A driver that has stopped needs no report.
-            let _ = driver.send(DriverInput::Peer(PeerInput::Diverged(index)));
-        }
-    }
-}
-
 /// Whether the replicated state is at this rule level.
 async fn is_at_level(level: u32, driver: &DriverHandle) -> bool {
     let driver = driver.clone();
@@ -148,24 +124,6 @@ fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
 fn impairment(member: &MemberStatus) -> Option<&str> {
     let is_full = member.report.is_disk_low.then_some("the disk is nearly full");
     is_full.or(member.report.store_error.as_deref())
-}
-
-/// Monitors whether this coordinator can use the store, for as long as the process lives.
-pub async fn monitor_store(store: SharedStore, roster: Arc<Roster>) {
-    loop {
-        // One request that fails is no reason to move the leadership.
-        let failure = match store.check().await {
-            Ok(()) => None,
-            Err(_) => store.check().await.err(),
-        };
-        match (&failure, roster.store_error()) {
-            (Some(error), None) => tracing::error!("{}", error.report()),
-            (None, Some(_)) => tracing::info!("the store is available again"),
-            _ => {}
-        }
-        roster.set_store_error(failure.map(|error| error.message));
-        tokio::time::sleep(STORE_CHECK_INTERVAL).await;
-    }
 }
 
 /// The next change for each learner: remove the old member at its address, then promote it. A

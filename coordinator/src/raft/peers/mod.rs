@@ -1,6 +1,7 @@
 //! The other coordinators of a cluster, and the driver's connections to them.
 
 mod bootstrap;
+mod failure;
 mod membership;
 mod network;
 mod roster;
@@ -11,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use bootstrap::{JoiningMember, replica_id_of, storage_id};
+pub use bootstrap::{JoiningMember, read_storage_id, replica_id_of, storage_id};
 use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
@@ -23,7 +24,8 @@ use dagmar_replica::{
     Membership, MembershipChange, MembershipChangeError, OutgoingMessage, ProposalId, RoleState,
     SnapshotMeta,
 };
-pub use membership::{maintain_membership, monitor_store};
+pub use failure::FailureCause;
+pub use membership::maintain_membership;
 pub use network::PeerNetwork;
 pub use roster::{
     LeaderLocation, MemberReport, MemberStatus, PeerHandshake, Roster, StateComparison,

@@ -13,11 +13,13 @@ use dagmar_daemon::clock;
 use dagmar_member::StateHash;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
+use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use dagmar_proto::v1::peer_service_client::PeerServiceClient;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
+use super::FailureCause;
 use super::roster::{MemberReport, PeerHandshake, Roster};
 use crate::auth::authority::CertificateAuthority;
 
@@ -27,6 +29,8 @@ const HANDSHAKE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration
 const CLIENT_LANES: usize = 16;
 /// The longest wait for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the report of a fatal error may delay the exit.
+const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct PeerNetwork {
     authority: Arc<CertificateAuthority>,
@@ -109,6 +113,36 @@ impl PeerNetwork {
                  they are permanently lost, run `coordinator recover` on a surviving one",
             )),
         }
+    }
+
+    /// Tells the peers that listen why this member exits. Call it outside the async runtime.
+    pub fn report_failure<'a>(
+        &self,
+        peers: impl IntoIterator<Item = &'a Address>,
+        replica: ReplicaId,
+        cause: FailureCause,
+    ) {
+        let request =
+            v1::ReportFailureRequest { replica_id: replica.0, cause: cause.to_proto().into() };
+        let mut calls = JoinSet::new();
+        for channel in peers.into_iter().filter_map(|peer| self.pooled_channel(peer, 0).ok()) {
+            let call = async move {
+                let mut service = PeerServiceClient::new(channel);
+                // A peer that misses the report still sees that this member is unreachable.
+                let _ =
+                    tokio::time::timeout(FAILURE_REPORT_TIMEOUT, service.report_failure(request))
+                        .await;
+            };
+            calls.spawn_on(call, &self.runtime);
+        }
+        self.runtime.block_on(calls.join_all());
+    }
+
+    /// The results of a peer's health checks; None if it does not respond.
+    pub async fn health_of(&self, peer: &Address) -> Option<Vec<v1::HealthCheck>> {
+        let mut service = ClusterServiceClient::new(self.pooled_channel(peer, 0).ok()?);
+        let call = service.get_health(v1::GetHealthRequest { local_only: true });
+        Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner().checks)
     }
 
     /// Sends a handshake to all known addresses periodically, for as long as the process lives.

@@ -13,6 +13,11 @@ use dagmar_replica::{Membership, RaftRole};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::FailureCause;
+
+/// How long a member's fatal error is reported although the member is back, so that alerts see it.
+const FAILURE_MEMORY: Duration = Duration::from_secs(300);
+
 /// The status that a coordinator reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberReport {
@@ -72,6 +77,8 @@ struct RosterState {
     checksums: Vec<StateHash>,
     /// Why this member cannot use the shared store.
     store_error: Option<String>,
+    /// The last fatal error of each member, and when it was reported.
+    failures: BTreeMap<ReplicaId, (FailureCause, Instant)>,
 }
 
 impl RosterState {
@@ -111,6 +118,17 @@ pub struct MemberStatus {
     pub is_reachable: bool,
     /// From its last response.
     pub report: MemberReport,
+}
+
+impl MemberStatus {
+    /// The member as logs and metrics name it.
+    pub fn name(&self) -> String {
+        member_name(self.replica, self.address.as_ref())
+    }
+}
+
+fn member_name(replica: ReplicaId, address: Option<&Address>) -> String {
+    address.map_or_else(|| format!("{:016x}", replica.0), Address::to_string)
 }
 
 impl Roster {
@@ -225,6 +243,25 @@ impl Roster {
         self.lock().store_error = reason;
     }
 
+    pub fn name_of(&self, replica: ReplicaId) -> String {
+        member_name(replica, self.lock().addresses.get(&replica))
+    }
+
+    /// Returns whether that is news. A member that is restarted reports its failure each time.
+    pub fn record_failure(&self, replica: ReplicaId, cause: FailureCause) -> bool {
+        let mut state = self.lock();
+        if replica == self.local_id || !state.membership.contains(replica) {
+            return false;
+        }
+        let previous = state.failures.insert(replica, (cause, Instant::now()));
+        previous.is_none_or(|(previous, _)| previous != cause)
+    }
+
+    /// The fatal errors of the members that are not back, or have only just come back.
+    pub fn recent_failures(&self) -> BTreeMap<ReplicaId, FailureCause> {
+        self.lock().failures.iter().map(|(replica, (cause, _))| (*replica, *cause)).collect()
+    }
+
     /// The latest time that a majority of voters' clocks has reached; `None` if too few responded.
     pub fn quorum_time(&self) -> Option<WallTime> {
         let voters = self.members().into_iter().filter(|member| member.is_voter);
@@ -243,6 +280,9 @@ impl Roster {
         if let Ok(handshake) = &response {
             state.addresses.insert(handshake.replica, peer.clone());
             state.levels.insert(handshake.replica, handshake.report.rule_level);
+            state.failures.retain(|replica, (_, reported_at)| {
+                *replica != handshake.replica || reported_at.elapsed() < FAILURE_MEMORY
+            });
             for (replica, address) in &handshake.members {
                 if let Some(address) = address {
                     state.add_address(*replica, address);

@@ -24,6 +24,9 @@ dagmar_watched_prefixes: []
 # The disk space for each worker's cached files, such as 200GB. The default is 20GB.
 dagmar_cache_size: ""
 
+# Where workers serve metrics and health checks, without authentication.
+dagmar_worker_metrics_listen: 0.0.0.0:7430
+
 # Extra flags for `dagmar coordinator`, such as --notifier and --ui-url, and for `dagmar worker`.
 dagmar_coordinator_options: ""
 dagmar_worker_options: ""

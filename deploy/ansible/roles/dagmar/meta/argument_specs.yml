@@ -28,6 +28,9 @@ argument_specs:
       dagmar_cache_size:
         description: Disk space for each worker's cached files, such as 200GB.
         type: str
+      dagmar_worker_metrics_listen:
+        description: Address on which workers serve metrics and health checks, as IP:PORT.
+        type: str
       dagmar_coordinator_options:
         description: Extra flags for `dagmar coordinator`.
         type: str

@@ -8,6 +8,7 @@
     dagmar_start_marker: /var/lib/dagmar-worker/worker
     dagmar_options: >-
       --join {{ dagmar_addresses }} --token-file /etc/dagmar/token
+      --metrics-listen {{ dagmar_worker_metrics_listen }}
       {{ '--cache-size ' ~ dagmar_cache_size if dagmar_cache_size else '' }}
       {{ '--allow-input ' ~ dagmar_allowed_inputs | join(',') if dagmar_allowed_inputs else '' }}
       {{ dagmar_worker_options }}

@@ -1,0 +1,139 @@
+//! How long steps wait for a worker.
+//!
+//! The state has only the order in which nodes became ready. An observer of the log turns that into
+//! times, at no cost for each waiting step and without adding to the replicated state.
+
+use dagmar_common::time::{Span, WallTime};
+
+use crate::effect::{Effect, RunEvent};
+use crate::state::State;
+use crate::state::node::NONE;
+
+/// Beyond this number, neighbouring marks are merged.
+const MARKS_MAX: usize = 4_096;
+/// Merging shortens a wait by at most its length divided by this.
+const PRECISION: u64 = 32;
+
+/// When each position in the order of readiness was reached.
+#[derive(Debug, Default)]
+pub struct QueueClock {
+    /// Oldest first.
+    marks: Vec<Mark>,
+}
+
+/// The nodes after the previous mark, up to `sequence`, became ready between these times.
+#[derive(Clone, Copy, Debug)]
+struct Mark {
+    sequence: u64,
+    earliest: WallTime,
+    latest: WallTime,
+}
+
+impl QueueClock {
+    /// Takes note of an entry that was just applied, and reports the wait of each step that it has
+    /// leased. Steps that a snapshot brought count as ready since `now`.
+    pub fn on_applied(
+        &mut self,
+        state: &State,
+        effects: &[Effect],
+        now: WallTime,
+        mut report: impl FnMut(Span),
+    ) {
+        let entry_time = effects.iter().find_map(|effect| match effect {
+            Effect::Event(RunEvent::Node { at, .. }) => Some(*at),
+            _ => None,
+        });
+        let now = entry_time.unwrap_or(now);
+        self.mark(state.ready_sequence, now);
+        for effect in effects {
+            if let Effect::Start { fence, .. } = effect
+                && let Some(lease) = state.leases.live(*fence)
+                && let Some(ready) =
+                    self.time_of(state.runs.get(lease.slot).nodes.get(lease.node).at)
+            {
+                report(now.since(ready));
+            }
+        }
+    }
+
+    /// Since when the oldest step has waited that lacks nothing but a worker.
+    pub fn waiting_since(&self, state: &State) -> Option<WallTime> {
+        let heads = state.waiting_trials().into_keys().filter_map(|(slot, queue)| {
+            let run = state.runs.get(slot);
+            let head = run.queues[queue].head;
+            (head != NONE).then(|| run.nodes.get(head).at)
+        });
+        self.time_of(heads.min()?)
+    }
+
+    fn time_of(&self, sequence: u64) -> Option<WallTime> {
+        let index = self.marks.partition_point(|mark| mark.sequence < sequence);
+        Some(self.marks.get(index)?.latest)
+    }
+
+    fn mark(&mut self, sequence: u64, now: WallTime) {
+        if self.marks.last().is_some_and(|last| last.sequence >= sequence) {
+            return;
+        }
+        self.marks.push(Mark { sequence, earliest: now, latest: now });
+        if self.marks.len() < MARKS_MAX {
+            return;
+        }
+        self.marks.dedup_by(|later, earlier| {
+            let span = later.latest.since(earlier.earliest);
+            let is_close = span.0 <= now.since(later.latest).0 / PRECISION;
+            if is_close {
+                (earlier.sequence, earlier.latest) = (later.sequence, later.latest);
+            }
+            is_close
+        });
+        // Only a clock that jumps back and forth leaves this many.
+        self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX / 2));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::lease::TrialStatus;
+
+    use super::*;
+    use crate::command::Command;
+    use crate::tests::builder::{graph, task};
+    use crate::tests::harness::{Harness, WORKER, outcome};
+
+    #[test]
+    fn a_step_waits_from_being_ready_until_it_is_leased() {
+        let (mut harness, mut clock, mut waits) = (Harness::new(1), QueueClock::default(), vec![]);
+        let mut apply = |harness: &mut Harness, seconds, command| {
+            harness.time = Span::from_secs(seconds).0;
+            harness.apply(vec![command]);
+            let report = |wait: Span| waits.push(wait.as_std().as_secs());
+            clock.on_applied(&harness.state, &harness.applied.effects, WallTime(0), report);
+            clock.waiting_since(&harness.state).map(|time| time.0 / 1_000_000 % 100)
+        };
+        let graph = graph(&[task("a")]);
+        for (seconds, waiting_since) in [(10, None), (20, Some(20)), (30, Some(20))] {
+            let submission =
+                Command::Submit(harness.submission(&format!("r{seconds}"), &graph, &[]));
+            harness.expect_run(&graph);
+            assert_eq!(apply(&mut harness, seconds, submission), waiting_since);
+        }
+        let (fence, _) = harness.running.pop_first().unwrap();
+        let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
+        let finish = Command::Outcomes { worker: WORKER, outcomes };
+        assert_eq!(apply(&mut harness, 45, finish), Some(30));
+        assert_eq!(waits, [0, 25]);
+    }
+
+    #[test]
+    fn a_long_wait_in_a_busy_cluster_keeps_its_precision_in_bounded_memory() {
+        let (mut clock, entries) = (QueueClock::default(), 200_000);
+        let time = |sequence: u64| WallTime(sequence as i64 * 10_000);
+        (1..=entries).for_each(|sequence| clock.mark(sequence, time(sequence)));
+        assert!(clock.marks.len() < MARKS_MAX);
+        for sequence in (1..entries).step_by(997) {
+            let error = clock.time_of(sequence).unwrap().0.abs_diff(time(sequence).0);
+            assert!(error <= time(entries).since(time(sequence)).0 / PRECISION, "{sequence}");
+        }
+    }
+}

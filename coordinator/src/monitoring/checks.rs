@@ -1,0 +1,260 @@
+//! The health checks of a coordinator, as a function of what it has observed.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::display::{format_count, format_span};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_coordinator_core::query::ArchiveBacklog;
+use dagmar_monitoring::{Check, CheckResult};
+
+use super::ClusterFacts;
+use super::workers::{WorkerCondition, WorkerStatus};
+use crate::raft::peers::{MemberStatus, Roster, StateComparison};
+
+pub const LEADER: Check =
+    Check::required("leader", "this coordinator has no contact with a leader");
+const DISK: Check = Check::required("disk", "the disk is nearly full");
+const STORE: Check = Check::required("store", "this coordinator cannot use the store");
+const MEMBERSHIP: Check = Check::required("membership", "this coordinator is not a voter");
+const PEERS: Check = Check::advisory("peers", "another coordinator is unreachable");
+const CONSISTENCY: Check = Check::advisory("consistency", "the coordinators' states differ");
+const CLOCK: Check = Check::advisory("clock", "the clock differs from the majority's");
+const BACKUP: Check = Check::advisory("backup", "the latest backup is too old");
+const ARCHIVE: Check = Check::advisory("archive", "finished runs wait to be archived");
+const WORKERS: Check = Check::advisory("workers", "a worker is lost or unhealthy");
+
+/// Backups are 5 to 30 seconds apart.
+const BACKUP_AGE_MAX: Span = Span::from_secs(45);
+const BACKLOG_AGE_MAX: Span = Span::from_secs(60);
+/// Far more than the age of the handshakes that report the other clocks.
+const CLOCK_SKEW_MAX: Span = Span::from_secs(30);
+const LISTED_WORKERS_MAX: usize = 10;
+
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    pub now: WallTime,
+    pub is_leader: bool,
+    /// None if the state could not be read.
+    pub cluster: Option<ClusterFacts>,
+    pub disk_error: Option<Error>,
+    /// None without a shared store.
+    pub store_error: Option<Option<Error>>,
+    /// None unless this coordinator writes backups.
+    pub backup_age: Option<Span>,
+    /// None for a coordinator without peers.
+    pub peers: Option<PeerFacts>,
+}
+
+#[derive(Clone, Debug)]
+pub struct PeerFacts {
+    members: Vec<MemberStatus>,
+    is_voter: bool,
+    is_removed: bool,
+    comparison: StateComparison,
+    quorum_time: Option<WallTime>,
+}
+
+impl Observation {
+    /// Runs the checks that apply. Those about the whole cluster are the leader's.
+    pub fn check(&self) -> Vec<CheckResult> {
+        let mut results = vec![
+            LEADER.with_error(self.cluster.is_none().then(|| self.leader_error())),
+            DISK.with_error(self.disk_error.clone()),
+        ];
+        results.extend(self.store_error.clone().map(|error| STORE.with_error(error)));
+        if let Some(peers) = &self.peers {
+            results.extend([
+                MEMBERSHIP.with_error(peers.membership_error()),
+                PEERS.with_error(peers.unreachable_error()),
+                CONSISTENCY.with_error(peers.consistency_error()),
+                CLOCK.with_error(peers.clock_error(self.now)),
+            ]);
+        }
+        results.extend(self.backup_age.map(|age| BACKUP.with_error(backup_error(age))));
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_leader) {
+            results.push(ARCHIVE.with_error(backlog_error(cluster.backlog, self.now)));
+            results.push(WORKERS.with_error(workers_error(&cluster.workers)));
+        }
+        results
+    }
+
+    fn leader_error(&self) -> Error {
+        let Some(PeerFacts { members, .. }) = &self.peers else {
+            return Error::new(Code::Busy, "the coordinator does not respond in time")
+                .with_help("check its disk and its CPU load");
+        };
+        let (reachable, voters) = count_voters(members);
+        Error::new(Code::Unreachable, LEADER.problem)
+            .with_detail(format!("it reaches {reachable} of {}", format_count(voters, "voter")))
+            .with_help("dagmar cluster members")
+    }
+}
+
+/// The number of voters that are reachable, and of all voters.
+pub fn count_voters(members: &[MemberStatus]) -> (u64, u64) {
+    let voters = || members.iter().filter(|member| member.is_voter);
+    (voters().filter(|voter| voter.is_reachable).count() as u64, voters().count() as u64)
+}
+
+impl PeerFacts {
+    pub fn of(roster: &Roster) -> PeerFacts {
+        let members = roster.members();
+        PeerFacts {
+            is_voter: members.iter().any(|it| it.replica == roster.local_id() && it.is_voter),
+            members,
+            is_removed: roster.is_removed(),
+            comparison: roster.compare_states(),
+            quorum_time: roster.quorum_time(),
+        }
+    }
+
+    fn membership_error(&self) -> Option<Error> {
+        if self.is_removed {
+            let error =
+                Error::new(Code::Forbidden, "this coordinator was removed from the cluster");
+            return Some(error.with_help("stop it, or restart it with an empty --data to rejoin"));
+        }
+        (!self.is_voter).then(|| {
+            Error::new(Code::Busy, "this coordinator is not a voter yet")
+                .with_detail("a new coordinator votes once it has copied the leader's state")
+        })
+    }
+
+    fn unreachable_error(&self) -> Option<Error> {
+        let unreachable = self.members.iter().filter(|member| !member.is_reachable);
+        let names: Vec<String> = unreachable.map(MemberStatus::name).collect();
+        (!names.is_empty()).then(|| {
+            Error::new(Code::Unreachable, format!("cannot reach {}", names.join(", ")))
+                .with_help("restart that coordinator, or check the network between the two")
+        })
+    }
+
+    fn consistency_error(&self) -> Option<Error> {
+        let (StateComparison::Undecided(index) | StateComparison::LocalDiverged(index)) =
+            self.comparison
+        else {
+            return None;
+        };
+        let error = Error::new(Code::Damaged, "the states of two coordinators have diverged")
+            .with_detail(format!("they differ at or before entry {index}"));
+        Some(error.with_help("start all coordinators, so that a majority shows which is correct"))
+    }
+
+    fn clock_error(&self, now: WallTime) -> Option<Error> {
+        let agreed = self.quorum_time?;
+        let skew = Span(agreed.0.abs_diff(now.0));
+        let direction = if now > agreed { "ahead of" } else { "behind" };
+        (skew > CLOCK_SKEW_MAX).then(|| {
+            Error::new(Code::Usage, format!("the clock is {direction} the other coordinators"))
+                .with_detail(format!("it differs by {}", format_span(skew)))
+                .with_help("timedatectl set-ntp true")
+        })
+    }
+}
+
+fn backup_error(age: Span) -> Option<Error> {
+    (age > BACKUP_AGE_MAX).then(|| {
+        Error::new(Code::Storage, BACKUP.problem)
+            .with_detail(format!("a restore would lose the last {}", format_span(age)))
+            .with_help("check that the store accepts writes, and that the leader is not overloaded")
+    })
+}
+
+fn backlog_error(backlog: ArchiveBacklog, now: WallTime) -> Option<Error> {
+    let age = backlog.age(now);
+    (age > BACKLOG_AGE_MAX).then(|| {
+        let runs = format_count(backlog.runs, "run");
+        Error::new(Code::Busy, ARCHIVE.problem)
+            .with_detail(format!("{runs}, of which the oldest ended {} ago", format_span(age)))
+            .with_help("check the store, and the leader's disk and CPU load")
+    })
+}
+
+fn workers_error(workers: &[WorkerStatus]) -> Option<Error> {
+    let problems = workers.iter().filter_map(|worker| match &worker.condition {
+        WorkerCondition::Connected | WorkerCondition::Disconnected => None,
+        WorkerCondition::Unhealthy(reason) => Some(format!("{}: {reason}", worker.name)),
+        WorkerCondition::Lost => Some(format!("{}: lost", worker.name)),
+    });
+    let problems: Vec<String> = problems.collect();
+    let message = format!("{} lost or unhealthy", format_count(problems.len() as u64, "worker"));
+    let error = Error::new(Code::Unreachable, message)
+        .with_help("dagmar worker remove NAME    for a worker that will not return");
+    let is_failed = !problems.is_empty();
+    is_failed.then(|| problems.into_iter().take(LISTED_WORKERS_MAX).fold(error, Error::with_detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::{LogIndex, ReplicaId, WorkerId};
+
+    use super::*;
+
+    const NOW: WallTime = WallTime(1 << 50);
+
+    /// The names of the checks that fail after `change` to a healthy leader of three.
+    fn failures(change: impl FnOnce(&mut Observation, &mut PeerFacts)) -> Vec<&'static str> {
+        let member = |id| MemberStatus {
+            replica: ReplicaId(id),
+            address: None,
+            is_leader: id == 1,
+            is_voter: true,
+            is_reachable: true,
+            report: Default::default(),
+        };
+        let mut peers = PeerFacts {
+            members: [1, 2, 3].map(member).to_vec(),
+            is_voter: true,
+            is_removed: false,
+            comparison: StateComparison::Equal,
+            quorum_time: Some(NOW.minus(Span::from_secs(4))),
+        };
+        let mut observation = Observation {
+            now: NOW,
+            is_leader: true,
+            cluster: Some(ClusterFacts::default()),
+            backup_age: Some(Span::from_secs(5)),
+            ..Observation::default()
+        };
+        change(&mut observation, &mut peers);
+        observation.peers = Some(peers);
+        let failed = observation.check().into_iter().filter(|result| result.error.is_some());
+        failed.map(|result| result.check.name).collect()
+    }
+
+    #[test]
+    fn an_overloaded_leader_is_not_healthy() {
+        let overload = |observation: &mut Observation| {
+            let oldest_end = Some(NOW.minus(Span::from_secs(170)));
+            let backlog = ArchiveBacklog { runs: 19_000, oldest_end };
+            observation.cluster = Some(ClusterFacts { backlog, workers: Vec::new() });
+            observation.backup_age = Some(Span::from_secs(70));
+        };
+        assert_eq!(failures(|observation, _| overload(observation)), ["backup", "archive"]);
+    }
+
+    #[test]
+    fn each_fault_fails_its_own_check() {
+        assert_eq!(failures(|_, _| {}), [""; 0]);
+        assert_eq!(failures(|it, _| it.cluster = None), ["leader"]);
+        assert_eq!(failures(|_, peers| peers.is_voter = false), ["membership"]);
+        assert_eq!(failures(|_, peers| peers.is_removed = true), ["membership"]);
+        assert_eq!(failures(|_, peers| peers.members[2].is_reachable = false), ["peers"]);
+        let diverged = StateComparison::Undecided(LogIndex(256));
+        assert_eq!(failures(|_, peers| peers.comparison = diverged), ["consistency"]);
+        let minute = Span::from_secs(60);
+        for time in [NOW.plus(minute), NOW.minus(minute)] {
+            assert_eq!(failures(|_, peers| peers.quorum_time = Some(time)), ["clock"]);
+        }
+    }
+
+    #[test]
+    fn only_the_leader_reports_a_lost_worker() {
+        for (is_leader, expected) in [(true, &["workers"][..]), (false, &[])] {
+            let (id, name, condition) = (WorkerId(1), "w".into(), WorkerCondition::Lost);
+            let workers = vec![WorkerStatus { id, name, condition }];
+            let cluster = Some(ClusterFacts { workers, ..ClusterFacts::default() });
+            let change = |it: &mut Observation| (it.is_leader, it.cluster) = (is_leader, cluster);
+            assert_eq!(failures(|it, _| change(it)), expected);
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The gauges of a coordinator.
+//!
+//! Only the leader reports ages, which it measures on the clock that wrote the times, and series for
+//! single pipelines and workers, which would otherwise be stored three times.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crossbeam_channel::bounded;
+use dagmar_common::error::sanitize;
+use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::deployment::LatestResults;
+use dagmar_coordinator_core::query::{QueueClock, StateTotals, WorkerDemand};
+use dagmar_daemon::clock;
+use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
+
+use super::workers::{WorkerCondition, WorkerStatus};
+use super::{ClusterFacts, Monitor, READ_TIMEOUT, checks};
+use crate::free_space::DiskSpace;
+use crate::quarantine::Quarantine;
+use crate::raft::handle::DriverInput;
+use crate::raft::peers::{LeaderLocation, Roster};
+
+// Users choose the values of these labels, and monitoring systems retain each series.
+const QUEUE_SERIES_MAX: usize = 100;
+const WORKER_SERIES_MAX: usize = 100;
+const PIPELINE_SERIES_MAX: usize = 20_000;
+
+/// A copy of what a scrape needs, so that the driver does not wait for the text.
+struct StateSummary {
+    totals: StateTotals,
+    demand: Vec<WorkerDemand>,
+    cluster: ClusterFacts,
+    waiting_since: Option<WallTime>,
+    pending_notifications: usize,
+    pipeline_count: usize,
+    /// Empty on a follower.
+    pipelines: Vec<(Arc<str>, LatestResults)>,
+}
+
+impl StateSummary {
+    fn read(state: &State, queue: &QueueClock, quarantine: &Quarantine, is_leader: bool) -> Self {
+        let pipelines = state.deployments().iter();
+        let pipelines = pipelines.take(if is_leader { PIPELINE_SERIES_MAX } else { 0 });
+        StateSummary {
+            totals: state.totals(),
+            demand: state.demand(),
+            cluster: ClusterFacts::read(state, quarantine),
+            waiting_since: queue.waiting_since(state),
+            pending_notifications: state.alerts().pending_count(),
+            pipeline_count: state.deployments().iter().count(),
+            pipelines: pipelines.map(|(name, pipeline)| (name.clone(), pipeline.results)).collect(),
+        }
+    }
+}
+
+impl Monitor {
+    pub(super) fn collect(&self, out: &mut Gauges) {
+        let subjects = &self.subjects;
+        if let Some(space) = DiskSpace::of(&subjects.data_dir) {
+            out.disk(DaemonKind::Coordinator, space.total, space.free);
+        }
+        let leader = self.leader();
+        let is_leader = leader == LeaderLocation::Local;
+        let has_leader = leader != LeaderLocation::Unknown;
+        out.set("dagmar_raft_is_leader", "1 if this coordinator leads", f64::from(is_leader));
+        out.set("dagmar_raft_has_leader", "1 if it knows a leader", f64::from(has_leader));
+        quorum(out, subjects.roster.as_deref());
+        out.set(
+            "dagmar_backup_age_seconds",
+            "How far back the changes go that no backup holds",
+            subjects.backups.as_ref().and_then(|backups| backups.age()).map(seconds),
+        );
+        let Some(summary) = self.summarize(is_leader) else { return };
+        totals(out, &summary);
+        queue(out, &summary.demand);
+        let now = clock::wall();
+        out.set(
+            "dagmar_queue_oldest_age_seconds",
+            "How long the oldest step has waited for a worker",
+            is_leader.then(|| summary.waiting_since.map_or(0.0, |time| seconds(now.since(time)))),
+        );
+        out.set(
+            "dagmar_archive_backlog_age_seconds",
+            "Time since the end of the oldest run that is not archived",
+            is_leader.then(|| seconds(summary.cluster.backlog.age(now))),
+        );
+        if is_leader {
+            unavailable_workers(out, &summary.cluster.workers);
+            pipelines(out, &summary.pipelines, |name| {
+                subjects.pipelines.start_error(name).is_some()
+            });
+        }
+    }
+
+    /// None unless this coordinator's state is current.
+    fn summarize(&self, is_leader: bool) -> Option<StateSummary> {
+        if !self.report().has_passed(checks::LEADER) {
+            return None;
+        }
+        let driver = &self.subjects.driver;
+        let ((sender, summary), quarantine) = (bounded(1), driver.quarantine().clone());
+        let inspect = move |state: &State, queue: &QueueClock| {
+            // The scrape may have timed out.
+            let _ = sender.send(StateSummary::read(state, queue, &quarantine, is_leader));
+        };
+        driver.send(DriverInput::Inspect(Box::new(inspect))).ok()?;
+        summary.recv_timeout(READ_TIMEOUT).ok()
+    }
+}
+
+fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
+    let members = roster.map(Roster::members).unwrap_or_default();
+    let (reachable, voters) = roster.map_or((1, 1), |_| checks::count_voters(&members));
+    out.set("dagmar_raft_voters", "Number of coordinators that vote", voters as f64);
+    let help = "Number of voters that this coordinator reaches, including itself";
+    out.set("dagmar_raft_voters_reachable", help, reachable as f64);
+    // While a disk is being replaced, two members have the same address.
+    let mut peers: BTreeMap<String, bool> = BTreeMap::new();
+    for member in members.iter().filter(|it| Some(it.replica) != roster.map(Roster::local_id)) {
+        *peers.entry(member.name()).or_default() |= member.is_reachable;
+    }
+    out.declare("dagmar_raft_peer_reachable", "1 if this coordinator reaches the peer");
+    for (peer, is_reachable) in &peers {
+        out.sample(&[("peer", peer)], f64::from(*is_reachable));
+    }
+    out.declare("dagmar_raft_peer_failed", "1 if the peer has reported a fatal error");
+    let failures = roster.map(Roster::recent_failures).unwrap_or_default();
+    let failed = members.iter().filter_map(|it| Some((it.name(), *failures.get(&it.replica)?)));
+    for (peer, cause) in BTreeMap::from_iter(failed) {
+        out.sample(&[("peer", &peer), ("cause", cause.label())], 1.0);
+    }
+}
+
+fn totals(out: &mut Gauges, summary: &StateSummary) {
+    let StateSummary { totals, cluster, .. } = summary;
+    out.set("dagmar_runs", "Number of runs that have not ended", totals.runs as f64);
+    out.declare("dagmar_steps", "Number of steps that are waiting for a worker or leased to one");
+    out.sample(&[("state", "waiting")], totals.ready as f64);
+    out.sample(&[("state", "leased")], totals.leased as f64);
+    out.declare("dagmar_workers", "Number of workers, by state");
+    for state in WorkerCondition::LABELS {
+        let workers = cluster.workers.iter().filter(|worker| worker.condition.label() == state);
+        out.sample(&[("state", state)], workers.count() as f64);
+    }
+    let cpus = |millis: u64| millis as f64 / 1_000.0;
+    out.set("dagmar_cpus", "Number of CPUs on connected workers", cpus(totals.cpu_millis));
+    out.set("dagmar_cpus_used", "Number of those allocated to steps", cpus(totals.cpu_millis_used));
+    let help = "Number of runs that have ended and are not archived";
+    out.set("dagmar_archive_backlog_runs", help, cluster.backlog.runs as f64);
+    let help = "Number of notifications that are not delivered";
+    out.set("dagmar_notifications_pending", help, summary.pending_notifications as f64);
+    out.set("dagmar_pipelines", "Number of deployed pipelines", summary.pipeline_count as f64);
+}
+
+fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
+    out.declare("dagmar_queue_steps", "Number of steps waiting for a worker, by requirements");
+    for kind in demand.iter().take(QUEUE_SERIES_MAX) {
+        let Placement { amounts, requires, .. } = &kind.placement;
+        let amount = |name| match amount_of(amounts, name) {
+            0 => String::new(),
+            amount => amount.to_string(),
+        };
+        let named = amounts.iter().filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
+        let named = Vec::from_iter(named.map(|(name, amount)| format!("{name}={amount}")));
+        let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
+        out.sample(
+            &[
+                ("cpus", &(f64::from(kind.cpu_millis) / 1_000.0).to_string()),
+                ("memory", &amount(MEMORY)),
+                ("gpus", &amount(GPUS)),
+                ("resources", &named.join(",")),
+                ("labels", &required.join(",")),
+            ],
+            kind.steps as f64,
+        );
+    }
+}
+
+fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
+    out.declare("dagmar_worker_unavailable", "1 for each worker that takes no steps, by state");
+    // Each state has its own limit, so that forgotten workers do not hide an unhealthy one.
+    for state in WorkerCondition::LABELS {
+        let workers = workers.iter().filter(|it| it.condition != WorkerCondition::Connected);
+        let workers = workers.rev().filter(|worker| worker.condition.label() == state);
+        let names = workers.take(WORKER_SERIES_MAX).map(|worker| sanitize(&worker.name));
+        for name in BTreeSet::from_iter(names) {
+            out.sample(&[("worker", &name), ("state", state)], 1.0);
+        }
+    }
+}
+
+fn pipelines(
+    out: &mut Gauges,
+    pipelines: &[(Arc<str>, LatestResults)],
+    is_blocked: impl Fn(&str) -> bool,
+) {
+    let mut gauge = |name, help, value: &dyn Fn(&str, &LatestResults) -> Option<f64>| {
+        out.declare(name, help);
+        for (pipeline, results) in pipelines {
+            if let Some(value) = value(pipeline, results) {
+                out.sample(&[("pipeline", pipeline)], value);
+            }
+        }
+    };
+    gauge(
+        "dagmar_pipeline_last_success_timestamp_seconds",
+        "When a run of the deployed pipeline last succeeded",
+        &|_, results| Some(timestamp(results.success?.ended)),
+    );
+    gauge(
+        "dagmar_pipeline_last_success_duration_seconds",
+        "How long that run took, from its submission",
+        &|_, results| Some(seconds(results.success?.duration)),
+    );
+    gauge(
+        "dagmar_pipeline_last_failure_timestamp_seconds",
+        "When a run of the deployed pipeline last failed",
+        &|_, results| results.failure.map(timestamp),
+    );
+    gauge(
+        "dagmar_pipeline_blocked",
+        "1 for each deployed pipeline whose runs the leader cannot start",
+        &|pipeline, _| is_blocked(pipeline).then_some(1.0),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::WorkerId;
+
+    use super::*;
+
+    fn samples(write: impl FnOnce(&mut Gauges)) -> Vec<String> {
+        let mut out = Gauges::default();
+        write(&mut out);
+        out.into_text().lines().filter(|line| !line.starts_with('#')).map(Into::into).collect()
+    }
+
+    #[test]
+    fn waiting_steps_are_reported_by_requirement() {
+        let amounts = [("gpus", 1), ("memory", 4_000_000_000), ("rigs", 2)];
+        let placement = Placement {
+            amounts: amounts.map(|(name, amount)| (name.to_owned(), amount)).to_vec(),
+            requires: vec![("zone".to_owned(), "\"a\"".to_owned())],
+            priority: 0,
+        };
+        let demanding =
+            WorkerDemand { steps: 3, cpu_millis: 500, placement, ..WorkerDemand::default() };
+        let simple = WorkerDemand { steps: 1, cpu_millis: 2_000, ..WorkerDemand::default() };
+        let expected = [
+            r#"dagmar_queue_steps{cpus="0.5",memory="4000000000",gpus="1",resources="rigs=2",labels="zone=\"a\""} 3"#,
+            r#"dagmar_queue_steps{cpus="2"} 1"#,
+        ];
+        assert_eq!(samples(|out| queue(out, &[demanding, simple])), expected);
+    }
+
+    #[test]
+    fn series_of_workers_are_bounded_and_unique() {
+        let worker = |name: String, condition| WorkerStatus {
+            id: WorkerId(0),
+            name: name.into(),
+            condition,
+        };
+        let mut workers = vec![worker("twin".to_owned(), WorkerCondition::Lost); 2];
+        workers.push(worker("fine".to_owned(), WorkerCondition::Connected));
+        workers.extend((0..500).map(|it| worker(it.to_string(), WorkerCondition::Disconnected)));
+        let samples = samples(|out| unavailable_workers(out, &workers));
+        assert_eq!(samples.len(), WORKER_SERIES_MAX + 1);
+        assert!(samples[WORKER_SERIES_MAX].contains(r#"worker="twin",state="lost""#));
+    }
+}

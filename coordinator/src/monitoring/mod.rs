@@ -1,0 +1,171 @@
+//! The health checks and the metrics of a coordinator daemon.
+
+mod checks;
+mod gauges;
+pub mod rpc;
+mod workers;
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use crossbeam_channel::{Receiver, bounded};
+use dagmar_common::error::Error;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::query::ArchiveBacklog;
+use dagmar_daemon::{clock, spawn_thread};
+use dagmar_monitoring::{DaemonKind, Health, HealthReport, Recorder};
+use dagmar_storage::SharedStore;
+use tokio::runtime::Handle;
+
+use self::checks::Observation;
+use self::workers::{WorkerLog, WorkerStatus};
+use crate::free_space;
+use crate::pipelines::Pipelines;
+use crate::quarantine::Quarantine;
+use crate::raft::backup::Backups;
+use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::peers::{LeaderLocation, Roster};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// While the coordinator has no leader, so that it is ready as soon as it has one.
+const LEADERLESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A driver that takes longer to serve a read is not ready.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The parts of a daemon that are monitored.
+pub struct Subjects {
+    pub driver: DriverHandle,
+    pub data_dir: PathBuf,
+    /// None for a coordinator without peers.
+    pub roster: Option<Arc<Roster>>,
+    /// None without a shared store.
+    pub backups: Option<Arc<Backups>>,
+    pub pipelines: Arc<Pipelines>,
+}
+
+pub struct Monitor {
+    subjects: Subjects,
+    health: Arc<Health>,
+    recorder: Recorder,
+    store_error: Mutex<Option<Error>>,
+}
+
+/// What the checks need from the replicated state.
+#[derive(Clone, Debug, Default)]
+struct ClusterFacts {
+    backlog: ArchiveBacklog,
+    workers: Vec<WorkerStatus>,
+}
+
+impl ClusterFacts {
+    fn read(state: &State, quarantine: &Quarantine) -> ClusterFacts {
+        let backlog = state.archive_backlog(|run| quarantine.contains(run));
+        ClusterFacts { backlog, workers: state.workers().filter_map(WorkerStatus::of).collect() }
+    }
+}
+
+impl Monitor {
+    /// Checks the daemon's health for as long as the process lives.
+    pub fn start(
+        subjects: Subjects,
+        recorder: Recorder,
+        runtime: &Handle,
+    ) -> Result<Arc<Monitor>, Error> {
+        SharedStore::register_metrics();
+        rpc::register_metrics();
+        let health = Arc::new(Health::new(DaemonKind::Coordinator, clock::boot()));
+        let monitor =
+            Arc::new(Monitor { subjects, health, recorder, store_error: Mutex::default() });
+        if let Some(backups) = &monitor.subjects.backups {
+            runtime.spawn(monitor.clone().check_store(backups.store.clone()));
+        }
+        let checker = monitor.clone();
+        spawn_thread("health", move || checker.run_checks())?;
+        Ok(monitor)
+    }
+
+    pub fn routes(self: &Arc<Self>) -> Router {
+        let (monitor, health) = (self.clone(), self.health.clone());
+        dagmar_monitoring::routes(health, self.recorder.clone(), move |out| monitor.collect(out))
+    }
+
+    pub fn report(&self) -> HealthReport {
+        self.health.report(clock::boot())
+    }
+
+    fn run_checks(&self) {
+        let (mut pending_read, mut worker_log) = (None, WorkerLog::default());
+        loop {
+            let cluster = self.read_cluster(&mut pending_read);
+            let observation = self.observe(cluster);
+            self.health.update(clock::boot(), observation.check());
+            if let Some(cluster) = &observation.cluster {
+                worker_log.update(&cluster.workers, observation.is_leader);
+            }
+            self.recorder.run_upkeep();
+            let has_leader = observation.cluster.is_some();
+            std::thread::sleep(if has_leader { CHECK_INTERVAL } else { LEADERLESS_CHECK_INTERVAL });
+        }
+    }
+
+    /// The read is linearizable, so a result proves that this coordinator has caught up with a
+    /// leader that has a quorum. It stays `pending` until there is one, instead of being repeated.
+    fn read_cluster(&self, pending: &mut Option<Receiver<ClusterFacts>>) -> Option<ClusterFacts> {
+        if self.leader() == LeaderLocation::Unknown {
+            // A late response would prove nothing about the next leader.
+            pending.take_if(|response| !response.is_empty());
+            return None;
+        }
+        let driver = &self.subjects.driver;
+        let response = pending.get_or_insert_with(|| {
+            let ((sender, response), quarantine) = (bounded(1), driver.quarantine().clone());
+            // If the driver has stopped, the process is about to exit.
+            let _ = driver.send(DriverInput::Read(Box::new(move |state, _| {
+                let _ = sender.send(ClusterFacts::read(state, &quarantine));
+            })));
+            response
+        });
+        let facts = response.recv_timeout(READ_TIMEOUT).ok()?;
+        *pending = None;
+        Some(facts)
+    }
+
+    fn observe(&self, cluster: Option<ClusterFacts>) -> Observation {
+        let Subjects { data_dir, roster, backups, .. } = &self.subjects;
+        Observation {
+            now: clock::wall(),
+            is_leader: self.leader() == LeaderLocation::Local,
+            cluster,
+            disk_error: free_space::check(data_dir).err(),
+            store_error: backups.as_ref().map(|_| self.store_error().clone()),
+            backup_age: backups.as_ref().and_then(|backups| backups.age()),
+            peers: roster.as_deref().map(checks::PeerFacts::of),
+        }
+    }
+
+    fn leader(&self) -> LeaderLocation {
+        self.subjects.roster.as_ref().map_or(LeaderLocation::Local, |roster| roster.leader())
+    }
+
+    async fn check_store(self: Arc<Self>, store: SharedStore) {
+        loop {
+            // One request that fails is no reason to move the leadership.
+            let failure = match store.check().await {
+                Ok(()) => None,
+                Err(_) => store.check().await.err(),
+            };
+            if let Some(roster) = &self.subjects.roster {
+                roster.set_store_error(failure.as_ref().map(|error| error.message.clone()));
+            }
+            *self.store_error() = failure;
+            tokio::time::sleep(STORE_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn store_error(&self) -> MutexGuard<'_, Option<Error>> {
+        self.store_error.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,63 @@
+//! The middleware that counts and times the calls of clients and workers.
+
+use std::time::Instant;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use metrics::{counter, describe_counter, describe_histogram, histogram};
+use tonic::{Code, Status};
+
+use crate::auth::roles;
+
+const CALLS: &str = "dagmar_rpc_requests_total";
+const DURATION: &str = "dagmar_rpc_duration_seconds";
+
+pub(super) fn register_metrics() {
+    describe_counter!(CALLS, "Number of API calls, by method and gRPC status");
+    describe_histogram!(DURATION, "Duration of API calls that are not streams");
+}
+
+pub fn measure(methods: Router) -> Router {
+    methods.layer(from_fn(middleware))
+}
+
+async fn middleware(request: Request, next: Next) -> Response {
+    // Only known methods become labels. Coordinators call each other all the time.
+    let path = roles::known_path(request.uri().path());
+    let method = path.and_then(|path| path.strip_prefix("/dagmar.v1."));
+    let Some(method) = method.filter(|method| !method.starts_with("PeerService/")) else {
+        return next.run(request).await;
+    };
+    let started_at = path.filter(|path| !roles::is_stream(path)).map(|_| Instant::now());
+    let mut call = Call { method, started_at, code: Code::Cancelled };
+    let response = next.run(request).await;
+    // A call that fails before its first message has its status in the headers.
+    let status = response.headers().get(Status::GRPC_STATUS);
+    call.finish(status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes())));
+    response
+}
+
+/// Recorded when it is dropped, so that the calls count whose clients have given up.
+struct Call {
+    method: &'static str,
+    /// None for a stream.
+    started_at: Option<Instant>,
+    code: Code,
+}
+
+impl Call {
+    fn finish(&mut self, code: Code) {
+        self.code = code;
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        counter!(CALLS, "method" => self.method, "code" => format!("{:?}", self.code)).increment(1);
+        if let Some(started_at) = self.started_at {
+            histogram!(DURATION, "method" => self.method).record(started_at.elapsed());
+        }
+    }
+}
