@@ -9,6 +9,7 @@ mod free_space;
 pub mod grpc;
 pub mod history;
 pub mod live_runs;
+mod monitoring;
 mod pipelines;
 pub mod quarantine;
 pub mod raft;

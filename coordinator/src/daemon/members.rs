@@ -14,17 +14,17 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-use super::{CoordinatorAction, CoordinatorArguments, open_log, recovery, spawn_error};
+use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery, spawn_error};
 use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
 use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::open::random_u128;
+use crate::raft::open::{OpenLog, SINGLE_REPLICA, random_u128};
 use crate::raft::peers::{
-    JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster, maintain_membership,
-    monitor_store, replica_id_of, storage_id,
+    FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster,
+    maintain_membership, read_storage_id, replica_id_of, storage_id,
 };
 use crate::raft::store::LocalLogStore;
 
@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The parts of a daemon that deal with its peers.
 pub struct ClusterMember {
     pub roster: Arc<Roster>,
-    network: Arc<PeerNetwork>,
+    pub network: Arc<PeerNetwork>,
     log_dir: PathBuf,
     is_stopping: Arc<AtomicBool>,
 }
@@ -100,7 +100,15 @@ impl ClusterMember {
             };
             (roster, InitialLog::Joining(joining))
         } else {
-            let log = open_log(data_dir)?;
+            let log = OpenLog::open(&log).map_err(|error| {
+                if let Some(cause) = FailureCause::of_log(&error) {
+                    // A coordinator that started alone has no file with its id.
+                    let storage = read_storage_id(&log).ok().flatten();
+                    let replica = storage.map_or(SINGLE_REPLICA, replica_id_of);
+                    network.report_failure(addresses, replica, cause);
+                }
+                log_error(data_dir, &error)
+            })?;
             let roster = roster(log.owner.replica);
             roster.set_cluster(log.owner.cluster);
             (roster, InitialLog::Open(Box::new(log)))
@@ -161,15 +169,13 @@ pub fn start_backups(
     runtime: &Runtime,
     roster: Option<Arc<Roster>>,
 ) -> Result<Arc<Backups>, Error> {
-    if let Some(roster) = &roster {
-        runtime.spawn(monitor_store(store.clone(), roster.clone()));
-    }
     let backups = Arc::new(Backups {
         store: store.clone(),
         driver: driver.clone(),
         runtime: runtime.handle().clone(),
         staging_dir: data_dir.join("backup").into(),
         is_leader: is_leader(roster),
+        covered_until: Default::default(),
     });
     backups.clone().start().map_err(|error| spawn_error(&error))?;
     Ok(backups)
