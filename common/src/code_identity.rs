@@ -10,6 +10,10 @@ pub const IMAGE: &str = "docker";
 /// The kind with which a container reports an OOM kill. It never appears in a run log.
 pub const OUT_OF_MEMORY: &str = "out-of-memory";
 
+/// The kind with which a container reports its CPU time in microseconds and its peak memory in
+/// bytes, separated by a space. It never appears in a run log either.
+pub const USAGE: &str = "usage";
+
 /// The environment variable that pins a task to the image in which it ran before.
 pub const PINNED_IMAGE_VARIABLE: &str = "_DAGMAR_EARLIER_IMAGE";
 

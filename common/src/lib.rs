@@ -39,4 +39,5 @@ pub mod template;
 mod test_random;
 pub mod time;
 pub mod trace_ids;
+pub mod usage;
 pub mod value;

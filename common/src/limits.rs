@@ -211,6 +211,8 @@ pub const OTHER_WORKER_TIMEOUT: Span = Span::from_secs(15);
 pub const WORKER_REASON_BYTES_MAX: usize = 1 << 10;
 /// The default of `--min-free-space`, unless that is more than a twentieth of the disk.
 pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
+/// The default of `--max-processes`: the processes and threads that one step may have at once.
+pub const STEP_PROCESSES_DEFAULT: u32 = 4_096;
 /// An unhealthy worker stays so for at least this long. Each change opens a new stream, and
 /// exclusive trials need one that lasts until a heartbeat is acknowledged.
 pub const UNHEALTHY_DURATION_MIN: Span = WORKER_HEARTBEAT_TIMEOUT;

@@ -374,6 +374,7 @@ mod tests {
             worker: "w".into(),
             log: None,
             last_lines: "".into(),
+            usage: None,
             parameters: Vec::new(),
             grant_index: LogIndex(1),
             record_index: LogIndex(2),

@@ -256,6 +256,7 @@ fn outcome(fence: Fence) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: Default::default(),
+        usage: None,
     }
 }
 

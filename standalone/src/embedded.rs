@@ -16,6 +16,7 @@ use dagmar_common::lease::{
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
+use dagmar_common::usage::Enforcement;
 use dagmar_coordinator::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_coordinator::raft::handle::DriverHandle;
@@ -309,6 +310,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> WorkerIdentity {
         // Match every label, since there is no other machine that a step could run on.
         labels: vec![(PLACEMENT_WILDCARD.to_owned(), PLACEMENT_WILDCARD.to_owned())],
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        enforcement: Enforcement::None,
         protocol_version: PROTOCOL_VERSION,
         resources: capacity.amounts,
         lost_after: None,
@@ -386,6 +388,7 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         cpu_millis: identity.cpu_millis,
         labels: identity.labels,
         binary_version: identity.binary_version,
+        enforcement: identity.enforcement,
         protocol_version: identity.protocol_version,
         resources: identity.resources,
         held,

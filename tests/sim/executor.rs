@@ -380,5 +380,6 @@ pub fn outcome(fence: Fence, ending: TrialStatus, started_at: BootTime) -> Outco
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }

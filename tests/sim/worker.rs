@@ -88,6 +88,7 @@ impl Worker {
             cpu_millis: identity.cpu_millis,
             labels: identity.labels,
             binary_version: identity.binary_version,
+            enforcement: identity.enforcement,
             protocol_version: identity.protocol_version,
             resources: identity.resources,
             held: self.agent.as_ref().map(Agent::fences).unwrap_or_default(),

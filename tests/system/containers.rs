@@ -5,11 +5,12 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
+use crate::out_of_memory::oom_killer;
 use crate::support::project::{RunningCommand, TestProject, run_with_input, signal, wait_until};
 use crate::tools::{require_program, require_root};
 
-/// A shell and a few programs of this machine with their libraries, as an image.
-const IMAGE: &str = r#"
+/// Copies a shell and a few programs of this machine with their libraries to the directory `root`.
+pub const ROOT_FILE_SYSTEM: &str = r#"
 set -e
 mkdir -p root/bin root/tmp
 for program in sh cat sleep id mkdir; do
@@ -21,7 +22,6 @@ for program in sh cat sleep id mkdir; do
   cp -L "$path" "root/bin/$program"
 done
 echo made of tools >root/image
-tar -C root -c . | docker import - tools:1
 "#;
 
 const STEPS: &str = r#"
@@ -66,7 +66,8 @@ impl Engine {
         wait_until("the engine answers", || {
             engine.docker(&["version"]).status.success().then_some(())
         });
-        let output = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
+        let import = format!("{ROOT_FILE_SYSTEM}tar -C root -c . | docker import - tools:1");
+        let output = engine.command("sh").args(["-c", &import]).output().expect("sh starts");
         assert!(output.status.success(), "{output:?}");
         engine
     }
@@ -205,6 +206,7 @@ fn a_container_ends_with_its_step() {
 #[test]
 fn an_oom_killed_container_is_retried_with_more_memory() {
     let engine = Engine::start();
+    let _alone = oom_killer();
     let project = TestProject::with(
         r#"
 steps:
@@ -215,6 +217,7 @@ steps:
       x=12345678 i=0
       while [ $i -lt 24 ]; do x=$x$x; i=$((i + 1)); done
       echo ${#x}
+      sleep 2 # for the engine's next sample
 "#,
     );
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
@@ -223,6 +226,10 @@ steps:
     assert!(shown.contains("killed: out of memory"), "{shown}");
     assert!(shown.contains("\n2        done"), "{shown}");
     assert_eq!(project.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
+    let record = project.run_log("r").expect("the run has a log");
+    let step = &record["steps"]["eat"];
+    assert!(step["attempts"][1]["usage"]["peak_memory_bytes"].as_u64() > Some(128 << 20), "{step}");
+    assert!(step["code_identities"][2].is_null(), "{step}");
 }
 
 #[test]

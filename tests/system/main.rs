@@ -9,6 +9,7 @@ mod support;
 mod tools;
 
 mod api_clients;
+mod apptainer;
 mod argo;
 mod aws_secrets;
 mod azure;
@@ -20,6 +21,7 @@ mod failover;
 mod fsync;
 mod full_disks;
 mod git;
+mod limits;
 mod make;
 mod mlflow;
 mod out_of_memory;

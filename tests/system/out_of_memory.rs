@@ -2,9 +2,17 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::support::docs::{Terminal, block};
 use crate::tools::require;
+
+/// Held by tests in which the kernel kills for lack of memory. A worker may see only the machine's
+/// count of such kills, and would blame a step of another test that ends with SIGKILL.
+pub fn oom_killer() -> MutexGuard<'static, ()> {
+    static OOM_KILLER: Mutex<()> = Mutex::new(());
+    OOM_KILLER.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// A cgroup with a 50 MB memory limit, if this user can create one.
 struct MemoryCgroup(PathBuf);
@@ -33,6 +41,7 @@ impl Drop for MemoryCgroup {
 
 #[test]
 fn an_oom_killed_step_is_retried_with_more_memory() {
+    let _alone = oom_killer();
     let cgroup = MemoryCgroup::create();
     let allocate = "python3 -c 'b\"x\" * (200 << 20)'";
     let terminal = Terminal::new();

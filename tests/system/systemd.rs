@@ -20,8 +20,7 @@ fn unit_files_are_valid() {
         let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
         let start = format!("ExecStart={BINARY} ");
         assert!(text.contains(&start), "{name} starts {BINARY}");
-        let test_start = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
-        project.write(name, &text.replace(&start, &test_start));
+        project.write(name, &text.replace(BINARY, env!("CARGO_BIN_EXE_test-dagmar")));
         let mut check = Command::new("systemd-analyze");
         let output = check.arg("verify").arg(project.path(name)).output().expect("it is installed");
         let output = [output.stdout, output.stderr].concat();

@@ -467,6 +467,8 @@ fn recovered_lease(fence: Fence, open: OpenTrial, adopted: Option<ExitCause>) ->
                 ExitCause::Natural
                 | ExitCause::TimeLimit
                 | ExitCause::LoadTimeLimit
+                | ExitCause::MemoryLimit
+                | ExitCause::ProcessLimit
                 | ExitCause::Shutdown
                 | ExitCause::Deadline => None,
             },

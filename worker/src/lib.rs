@@ -2,6 +2,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
+pub mod cgroups;
 pub mod container;
 pub mod daemon;
 pub mod driver;

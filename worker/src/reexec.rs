@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::{container, executor, virtual_environment};
+use crate::{cgroups, container, executor, virtual_environment};
 
 /// Runs the program that the first argument names; None if it names none. Call this before anything
 /// else in `main`.
@@ -12,6 +12,7 @@ pub fn dispatch() -> Option<ExitCode> {
     match first.to_str()? {
         dagmar_supervisor::ARGUMENT => Some(dagmar_supervisor::main()),
         dagmar_tracer::ARGUMENT => Some(dagmar_tracer::main(arguments)),
+        cgroups::RELEASE_ARGUMENT => Some(cgroups::release()),
         container::ARGUMENT => Some(container::main(arguments)),
         executor::plugin::ARGUMENT => Some(executor::plugin::main(arguments)),
         virtual_environment::ARGUMENT => Some(virtual_environment::main(arguments)),

@@ -228,6 +228,10 @@ impl SupervisorClient {
         }
     }
 
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+
     /// Whether SIGTERM was sent to the supervisor, which blocks that signal.
     pub fn has_pending_sigterm(&self) -> bool {
         procfs::is_pending(self.pid, Signal::TERM)

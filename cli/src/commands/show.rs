@@ -118,7 +118,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let state = summary.state();
     let mut steps = StepTable::new(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
-    let (mut filter, mut attempts) = (target.filter(), Vec::new());
+    let (mut filter, mut attempts, mut usage) = (target.filter(), Vec::new(), Vec::new());
     let (context, mut is_single_step, mut step_code) = (&run_log.record.context, false, None);
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
@@ -128,6 +128,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
                 attempts = runs::attempts(node, screen);
                 is_single_step = node.frame_count == 0;
                 let attempt = target.attempt.map_or(node.attempts.last(), |it| node.attempt(it));
+                usage = attempt.map(runs::usage).unwrap_or_default();
                 step_code = attempt
                     .and_then(|it| node.code_identity(context, &context.code_identities, it));
             }
@@ -152,6 +153,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     };
     let mut lines = runs::header(&summary, &origin, screen);
     lines.extend(command_lines(&details.command));
+    lines.extend(usage);
     let result = runs::result(&run_log.record, &run_log.graph).filter(|_| target.path.is_none());
     lines.extend(result.map(|result| format!("  result      {result}")));
     if summary.ended_at.is_none()

@@ -10,11 +10,12 @@ use dagmar_common::data::DataRef;
 use dagmar_common::graph::decode_result;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{
-    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunState,
-    RunStatus, RunSummary, display,
+    AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
+    RunState, RunStatus, RunSummary, display,
 };
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::ResourceUsage;
 use dagmar_common::value::Value;
 use dagmar_common::{parameter, run_result};
 
@@ -289,7 +290,8 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     if node.attempts.len() < 2 {
         return Vec::new();
     }
-    let mut table = Table::new(&["ATTEMPT", "RESULT", "DURATION", "WORKER", "REASON"], &["WORKER"]);
+    let headers = ["ATTEMPT", "RESULT", "DURATION", "WORKER", "CPU", "MEMORY", "REASON"];
+    let mut table = Table::new(&headers, &["CPU", "WORKER", "MEMORY"]);
     for attempt in &node.attempts {
         let duration = display::format_attempt_duration(attempt.status, attempt.duration);
         table.row(vec![
@@ -297,10 +299,43 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
             Cell::plain(display::attempt_status_label(attempt.status)),
             Cell::plain(&duration.unwrap_or_else(|| "-".to_owned())),
             Cell::plain(&escaped(&attempt.worker)),
+            Cell::plain(
+                &attempt
+                    .usage
+                    .map(|it| display::format_span_short(it.cpu_time))
+                    .unwrap_or_default(),
+            ),
+            Cell::plain(&attempt.usage.as_ref().map(memory_cell).unwrap_or_default()),
             Cell::plain(&display::attempt_cause(attempt)),
         ]);
     }
     [vec![String::new()], table.lines(screen)].concat()
+}
+
+/// `31.0 MB/2.0 GB`
+fn memory_cell(usage: &ResourceUsage) -> String {
+    let peak = display::format_bytes(usage.peak_memory);
+    match usage.requested_memory {
+        0 => peak,
+        requested => format!("{peak}/{}", display::format_bytes(requested)),
+    }
+}
+
+/// What an attempt used beside what it requested, as lines of the header.
+pub fn usage(attempt: &AttemptRecord) -> Vec<String> {
+    let Some(usage) = attempt.usage else { return Vec::new() };
+    let time = display::format_span_short(usage.cpu_time);
+    let average = usage.cpu_time.0 as f64 / attempt.duration.0.max(1) as f64;
+    let cpus = display::format_cpus(usage.requested_cpu_millis.into());
+    let peak = display::format_bytes(usage.peak_memory);
+    let requested = match usage.requested_memory {
+        0 => "none".to_owned(),
+        bytes => display::format_bytes(bytes),
+    };
+    vec![
+        format!("  cpu         {time}, {average:.2} CPUs on average ({cpus} requested)"),
+        format!("  memory      {peak} at peak ({requested} requested)"),
+    ]
 }
 
 /// Formats an age for a column: `3s`, `12m`, `5h`, `9d`.

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use dagmar_common::graph::SecretLocation;
 use dagmar_common::record::display::format_bytes;
+use dagmar_proto::convert::enforcement_from_wire;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
@@ -13,8 +14,8 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
-    let headers = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "ID", "LABELS"];
-    let mut table = Table::new(&headers, &["ID", "LABELS"]);
+    let headers = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "LIMITS", "ID", "LABELS"];
+    let mut table = Table::new(&headers, &["ID", "LIMITS", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
         let (used, total) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
@@ -31,6 +32,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             Cell::plain(&worker.lease_count.to_string()),
             Cell::plain(&format!("{used}/{total}")),
             Cell::plain(&escaped(&resources(worker))),
+            Cell::plain(enforcement_from_wire(worker.enforcement).label()),
             Cell::plain(&id_text(worker)[..8]),
             Cell::plain(&escaped(&labels.collect::<Vec<_>>().join(" "))),
         ]);
@@ -110,6 +112,7 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
         "cpus_used": worker.cpu_millis_used as f64 / 1_000.0,
         "resources": amounts(&worker.resources),
         "resources_used": amounts(&worker.resources_used),
+        "enforcement": enforcement_from_wire(worker.enforcement).label(),
         "labels": labels,
         "version": worker.binary_version,
     })

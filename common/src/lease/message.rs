@@ -11,6 +11,7 @@ use crate::limits::WORKER_REASON_BYTES_MAX;
 use crate::scope::Scope;
 use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
+use crate::usage::Enforcement;
 use crate::value::Value;
 
 /// A message with its sequence number in its direction, from 1. A hello has number 0.
@@ -118,6 +119,7 @@ pub struct Hello {
     pub lost_after: Option<Span>,
     /// Why the worker takes no leases at the moment; None if it is healthy.
     pub unhealthy_reason: Option<String>,
+    pub enforcement: Enforcement,
     pub held: Vec<HeldFence>,
 }
 

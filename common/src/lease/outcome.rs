@@ -6,6 +6,7 @@ use bincode::{Decode, Encode};
 
 use crate::ids::Fence;
 use crate::time::{Span, WallTime};
+use crate::usage::ResourceUsage;
 use crate::value::Value;
 
 /// The end of one trial, as its worker reports it.
@@ -22,6 +23,8 @@ pub struct Outcome {
     pub log: Option<LogRange>,
     /// The last lines that a failed trial wrote; they are stored in the run log itself.
     pub last_lines: Arc<str>,
+    /// None if no process ran, or if it ran where the worker cannot measure it.
+    pub usage: Option<ResourceUsage>,
 }
 
 impl Outcome {
@@ -29,18 +32,20 @@ impl Outcome {
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 56;
         const FIXED_LOG: usize = 40;
+        const FIXED_USAGE: usize = 40;
         const FIXED_OUTPUT: usize = 24;
         let outputs = self.outputs.iter();
         let outputs =
             outputs.map(|output| FIXED_OUTPUT + output.key.len() + output.value.raw_json().len());
         let log = if self.log.is_some() { FIXED_LOG } else { 0 };
-        FIXED + log + self.last_lines.len() + outputs.sum::<usize>()
+        let usage = if self.usage.is_some() { FIXED_USAGE } else { 0 };
+        FIXED + log + usage + self.last_lines.len() + outputs.sum::<usize>()
     }
 
     /// Hashes the outcome, to distinguish it from another one under the same fence. The hash is not
     /// cryptographic: a worker trusted with the trial is trusted with its outcome, too.
     pub fn digest(&self) -> u64 {
-        let Outcome { fence, status, started_at, duration, outputs, log, last_lines } = self;
+        let Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage } = self;
         let (kind, detail) = match *status {
             TrialStatus::Succeeded => (0, 0),
             TrialStatus::Cancelled => (1, 0),
@@ -50,6 +55,8 @@ impl Outcome {
             TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u64),
             TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
             TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
+            TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
+            TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
         };
         let mut hasher = WordHasher(fence.hash());
         hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
@@ -67,6 +74,10 @@ impl Outcome {
                 *length,
                 *dropped_bytes,
             ]);
+        }
+        if let Some(usage) = usage {
+            hasher.write_words(&[4, usage.cpu_time.0, usage.peak_memory]);
+            hasher.write_words(&[usage.requested_cpu_millis.into(), usage.requested_memory]);
         }
         hasher.write_text(last_lines);
         Fence(hasher.0).hash()
@@ -114,8 +125,12 @@ pub enum ExitReason {
     NotStarted(i32),
     /// The outputs or exports could not be parsed, or were too large.
     InvalidOutput,
-    /// Killed by the kernel's OOM killer.
+    /// Killed above its memory limit, or because its host had no memory left.
     OutOfMemory,
+    /// Killed for starting more processes and threads than its worker allows.
+    ProcessLimit,
+    /// Its files filled the disk of its worker.
+    OutOfDisk,
 }
 
 /// One output of a trial.
@@ -177,6 +192,7 @@ mod tests {
             outputs: Vec::new(),
             log: None,
             last_lines: "".into(),
+            usage: None,
         };
         let range =
             LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 };
@@ -185,6 +201,8 @@ mod tests {
             |outputs: &[OutputValue]| Outcome { outputs: outputs.to_vec(), ..plain.clone() };
         let (file, variable) = (OutputSource::File, OutputSource::Variable);
         let logged = |range| Outcome { log: Some(range), ..plain.clone() };
+        let used = |usage| Outcome { usage: Some(usage), ..plain.clone() };
+        let idle = ResourceUsage::default();
         let all = [
             plain.clone(),
             Outcome { fence: Fence(8), ..plain.clone() },
@@ -199,6 +217,13 @@ mod tests {
             ended(TrialStatus::Failed(ExitReason::NotStarted(-1))),
             ended(TrialStatus::Failed(ExitReason::InvalidOutput)),
             ended(TrialStatus::Failed(ExitReason::OutOfMemory)),
+            ended(TrialStatus::Failed(ExitReason::ProcessLimit)),
+            ended(TrialStatus::Failed(ExitReason::OutOfDisk)),
+            used(idle),
+            used(ResourceUsage { cpu_time: Span(1), ..idle }),
+            used(ResourceUsage { peak_memory: 1, ..idle }),
+            used(ResourceUsage { requested_cpu_millis: 1, ..idle }),
+            used(ResourceUsage { requested_memory: 1, ..idle }),
             wrote(&[output("x", "1", file)]),
             wrote(&[output("x", "1", variable)]),
             wrote(&[output("x", "12", file)]),

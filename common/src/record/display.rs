@@ -185,6 +185,8 @@ pub fn exit_reason(reason: ExitReason) -> String {
         }
         ExitReason::InvalidOutput => "invalid outputs".to_owned(),
         ExitReason::OutOfMemory => "killed: out of memory".to_owned(),
+        ExitReason::ProcessLimit => "killed: too many processes".to_owned(),
+        ExitReason::OutOfDisk => "out of disk space".to_owned(),
     }
 }
 
@@ -202,6 +204,8 @@ pub fn exit_field(reason: ExitReason) -> String {
         ExitReason::NotStarted(errno) => format!("reason=NOT_STARTED errno={errno}"),
         ExitReason::InvalidOutput => "reason=BAD_OUTPUT".to_owned(),
         ExitReason::OutOfMemory => "reason=OUT_OF_MEMORY".to_owned(),
+        ExitReason::ProcessLimit => "reason=PROCESS_LIMIT".to_owned(),
+        ExitReason::OutOfDisk => "reason=OUT_OF_DISK".to_owned(),
     }
 }
 

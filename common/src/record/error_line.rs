@@ -17,7 +17,12 @@ impl AttemptRecord {
     pub fn error_line(&self) -> &str {
         let was_killed = matches!(
             self.reason,
-            Some(ExitReason::TimeLimit | ExitReason::OutOfMemory | ExitReason::Signal(SIGKILL))
+            Some(
+                ExitReason::TimeLimit
+                    | ExitReason::OutOfMemory
+                    | ExitReason::ProcessLimit
+                    | ExitReason::Signal(SIGKILL)
+            )
         );
         error_line(&self.last_lines, was_killed)
     }

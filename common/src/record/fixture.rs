@@ -11,6 +11,7 @@ use crate::context::{ExecutorConfig, RunContext, Submitter};
 use crate::ids::{Digest, Fence, LogIndex, RunId};
 use crate::lease::{ExitReason, LogRange};
 use crate::time::{Span, WallTime};
+use crate::usage::ResourceUsage;
 use crate::value::Value;
 
 const SUBMIT_TIME: i64 = 1_763_640_131_869_129;
@@ -103,6 +104,12 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
             dropped_bytes: 0,
         }),
         last_lines: if failed { "no\u{1b}[2J good".into() } else { "".into() },
+        usage: Some(ResourceUsage {
+            cpu_time: Span(4_200),
+            peak_memory: 31_000_000,
+            requested_cpu_millis: 500,
+            requested_memory: 0,
+        }),
         parameters: values(&[("x", "1")]),
         grant_index: LogIndex(4),
         record_index: LogIndex(5),

@@ -38,6 +38,7 @@ use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex, RunId};
 use crate::lease::{ExitReason, LogRange, OutputSource};
 use crate::time::{Span, WallTime};
+use crate::usage::ResourceUsage;
 use crate::value::Value;
 
 /// Everything known about a run except its nodes.
@@ -284,6 +285,8 @@ pub struct AttemptRecord {
     pub worker: Arc<str>,
     pub log: Option<LogRange>,
     pub last_lines: Arc<str>,
+    /// None until the attempt has ended, and if nothing was measured.
+    pub usage: Option<ResourceUsage>,
     /// The parameters that the attempt saw beyond the run's initial ones, sorted by name. Above
     /// [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], parameters in an earlier record of the same frame
     /// are left out. The item of a map is the label of its frame. A step that has `with` has those

@@ -11,6 +11,7 @@ use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_common::usage::Enforcement;
 
 use crate::deployment::PipelineChange;
 use crate::ruleset::Ruleset;
@@ -221,6 +222,8 @@ pub struct WorkerHello {
     pub labels: Vec<(String, String)>,
     /// The version of the worker's binary, for display.
     pub binary_version: String,
+    /// How it enforces the limits of steps, for display.
+    pub enforcement: Enforcement,
     /// The version of its lease protocol.
     pub protocol_version: u32,
     /// Resources other than CPUs, such as `memory` in bytes; sorted by name.

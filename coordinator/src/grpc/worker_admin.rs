@@ -9,7 +9,7 @@ use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::{WorkerDemand, WorkerView};
-use dagmar_proto::convert::{duration, worker_id, worker_id_bytes};
+use dagmar_proto::convert::{duration, enforcement_to_wire, worker_id, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
 use tonic::{Request, Response, Status};
@@ -171,6 +171,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         lease_count: worker.leases,
         remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
         binary_version: worker.binary_version.to_owned(),
+        enforcement: enforcement_to_wire(worker.enforcement),
         unhealthy_reason: worker.ready_session.and(worker.unhealthy_reason).map(str::to_owned),
         lost_after: Some(duration(worker.lost_after)),
     }

@@ -18,9 +18,10 @@ pub use error::{from_status, is_transport_error, to_status};
 pub use list::{list_query, list_request};
 pub use run::{submission, submit_request};
 pub use scalars::{
-    attempt_status_to_wire, duration, edge_kind_to_wire, named_value, node_status_to_wire,
-    request_id, request_id_bytes, role_from_wire, role_to_wire, run_status_to_wire, span,
-    step_kind_to_wire, system_time, timestamp, wall_time,
+    attempt_status_to_wire, duration, edge_kind_to_wire, enforcement_from_wire,
+    enforcement_to_wire, named_value, node_status_to_wire, request_id, request_id_bytes,
+    role_from_wire, role_to_wire, run_status_to_wire, span, step_kind_to_wire, system_time,
+    timestamp, wall_time,
 };
 pub use start_trials::{StartDecoder, StartEncoder};
 use thiserror::Error;

@@ -10,6 +10,7 @@ use dagmar_common::member::Role;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::record::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::{Enforcement, ResourceUsage};
 use dagmar_common::value::Value;
 
 use super::MalformedMessage;
@@ -210,6 +211,8 @@ pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
         ExitReason::NotStarted(errno) => Reason::NotStarted(errno),
         ExitReason::InvalidOutput => Reason::InvalidOutput(true),
         ExitReason::OutOfMemory => Reason::OutOfMemory(true),
+        ExitReason::ProcessLimit => Reason::ProcessLimit(true),
+        ExitReason::OutOfDisk => Reason::OutOfDisk(true),
     };
     v1::ExitReason { reason: Some(reason) }
 }
@@ -226,7 +229,50 @@ pub(super) fn exit_reason_from_wire(
         Reason::NotStarted(errno) => ExitReason::NotStarted(errno),
         Reason::InvalidOutput(_) => ExitReason::InvalidOutput,
         Reason::OutOfMemory(_) => ExitReason::OutOfMemory,
+        Reason::ProcessLimit(_) => ExitReason::ProcessLimit,
+        Reason::OutOfDisk(_) => ExitReason::OutOfDisk,
     })
+}
+
+pub fn enforcement_to_wire(enforcement: Enforcement) -> i32 {
+    i32::from(match enforcement {
+        Enforcement::None => v1::Enforcement::Unspecified,
+        Enforcement::Watchdog => v1::Enforcement::Watchdog,
+        Enforcement::CgroupV1 => v1::Enforcement::CgroupV1,
+        Enforcement::CgroupV2 => v1::Enforcement::CgroupV2,
+    })
+}
+
+/// It is only displayed, so an unknown mechanism is no reason to refuse a message.
+pub fn enforcement_from_wire(number: i32) -> Enforcement {
+    match v1::Enforcement::try_from(number).unwrap_or_default() {
+        v1::Enforcement::Unspecified => Enforcement::None,
+        v1::Enforcement::Watchdog => Enforcement::Watchdog,
+        v1::Enforcement::CgroupV1 => Enforcement::CgroupV1,
+        v1::Enforcement::CgroupV2 => Enforcement::CgroupV2,
+    }
+}
+
+impl From<ResourceUsage> for v1::ResourceUsage {
+    fn from(usage: ResourceUsage) -> Self {
+        v1::ResourceUsage {
+            cpu_time: Some(duration(usage.cpu_time)),
+            peak_memory_bytes: usage.peak_memory,
+            requested_cpu_millis: usage.requested_cpu_millis,
+            requested_memory_bytes: usage.requested_memory,
+        }
+    }
+}
+
+impl From<v1::ResourceUsage> for ResourceUsage {
+    fn from(usage: v1::ResourceUsage) -> Self {
+        ResourceUsage {
+            cpu_time: usage.cpu_time.as_ref().map(span).unwrap_or_default(),
+            peak_memory: usage.peak_memory_bytes,
+            requested_cpu_millis: usage.requested_cpu_millis,
+            requested_memory: usage.requested_memory_bytes,
+        }
+    }
 }
 
 impl From<LogRange> for v1::LogRange {

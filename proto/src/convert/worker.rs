@@ -12,9 +12,10 @@ use dagmar_common::value::Value;
 
 use super::MalformedMessage;
 use super::scalars::{
-    duration, exit_reason_from_wire, exit_reason_to_wire, lease_state_from_wire,
-    lease_state_to_wire, named_value, output_key, output_source_from_wire, output_source_to_wire,
-    required, span, timestamp, verdict_from_wire, verdict_to_wire, wall_time,
+    duration, enforcement_from_wire, enforcement_to_wire, exit_reason_from_wire,
+    exit_reason_to_wire, lease_state_from_wire, lease_state_to_wire, named_value, output_key,
+    output_source_from_wire, output_source_to_wire, required, span, timestamp, verdict_from_wire,
+    verdict_to_wire, wall_time,
 };
 use super::start_trials::{StartDecoder, StartEncoder};
 use crate::v1;
@@ -175,6 +176,7 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         protocol_version: hello.protocol_version,
         lost_after: hello.lost_after.map(duration),
         unhealthy_reason: hello.unhealthy_reason,
+        enforcement: enforcement_to_wire(hello.enforcement),
     }
 }
 
@@ -202,6 +204,7 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         resources,
         lost_after: hello.lost_after.as_ref().map(span),
         unhealthy_reason: hello.unhealthy_reason.map(|reason| truncate_reason(&reason).to_owned()),
+        enforcement: enforcement_from_wire(hello.enforcement),
         held: held.collect::<Result<_, _>>()?,
     })
 }
@@ -243,6 +246,7 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         outputs: outputs.collect(),
         log: outcome.log.map(Into::into),
         last_lines: outcome.last_lines.to_string(),
+        usage: outcome.usage.map(Into::into),
     }
 }
 
@@ -277,6 +281,7 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
         outputs,
         log: message.log.map(Into::into),
         last_lines: Arc::from(message.last_lines),
+        usage: message.usage.map(Into::into),
     })
 }
 

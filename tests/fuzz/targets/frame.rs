@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{
-    Event, EventBatch, ExitCause, Exited, FrameReader, ListedTask, OnClose, OutputHeader,
-    ProcessExit, Request, RequestBatch, Spawn, SpawnStage, Started, Stream, VERSION,
+    Event, EventBatch, ExitCause, Exited, FrameReader, Limits, ListedTask, OnClose, OutputHeader,
+    ProcessExit, Request, RequestBatch, Spawn, SpawnStage, Started, Stream, Usage, VERSION,
 };
 
 /// The capacity of a socket.
@@ -33,6 +33,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         output_max: 64 << 20,
         exclusive: true,
         cpu_millis: 250,
+        limits: Limits { memory: Some(1 << 30), processes: None },
     };
     let mut requests = RequestBatch::default();
     requests.push(&Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" });
@@ -46,6 +47,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         cause: ExitCause::Natural,
         duration_us: 12,
         omitted: 1,
+        usage: Usage { cpu_us: 3, peak_memory: 4 },
     };
     let mut events = EventBatch::default();
     events.push(&Event::Welcome { pid: 77 });

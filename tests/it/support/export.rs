@@ -39,6 +39,7 @@ pub fn normalize_run_log(mut record: Json) -> Json {
         "duration",
         "log",
         "granted_index",
+        "usage",
         "recorded_index",
     ];
     fn strip(json: &mut Json) {

@@ -5,3 +5,4 @@ pub mod lost_after;
 pub mod placement;
 pub mod restarts;
 pub mod scaling;
+pub mod usage;

@@ -6,6 +6,8 @@ use dagmar_common::limits::MIN_FREE_BYTES;
 const DEFAULT_DIVISOR: u64 = 20;
 /// With fewer free inodes not even a small workspace can be made.
 const FREE_INODES_MIN: u64 = 64;
+/// A step with fewer files is not the reason why a disk has no inodes.
+const CULPRIT_FILES_MIN: u64 = 1_000;
 
 /// The state of one file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,6 +25,13 @@ pub enum DiskShortage {
     LowSpace { min_free_bytes: u64 },
     NoInodes,
     ReadOnly,
+}
+
+/// What one step has written to a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUse {
+    pub bytes: u64,
+    pub files: u64,
 }
 
 /// The default of `--min-free-space` for a disk of this size.
@@ -44,6 +53,21 @@ impl FileSystemStats {
         } else {
             None
         }
+    }
+
+    /// The index of the step that has to end: the largest writer, if it has written more than is
+    /// left and the disk would have enough without it. Nobody ends for what others have written.
+    pub fn culprit(&self, shortage: DiskShortage, steps: &[DiskUse]) -> Option<usize> {
+        let (amount, minimum): (fn(&DiskUse) -> u64, u64) = match shortage {
+            DiskShortage::LowSpace { min_free_bytes } => {
+                let missing = min_free_bytes.saturating_sub(self.free_bytes);
+                (|step| step.bytes, missing.max(self.free_bytes))
+            }
+            DiskShortage::NoInodes => (|step| step.files, CULPRIT_FILES_MIN),
+            DiskShortage::ReadOnly => return None,
+        };
+        let largest = steps.iter().map(amount).enumerate().max_by_key(|(_, amount)| *amount);
+        largest.filter(|(_, amount)| *amount >= minimum).map(|(index, _)| index)
     }
 
     /// The bytes of caches to evict: up to twice the minimum, so that the next step does not cross
@@ -83,6 +107,24 @@ mod tests {
         assert_eq!(disk(0, 0).shortage(None), None, "some file systems report no size");
         assert_eq!(disk(300, 1_000).shortage(Some(400 * MB)), below(400));
         assert_eq!(disk(0, 1_000).shortage(Some(0)), None);
+    }
+
+    #[test]
+    fn only_a_step_that_explains_a_shortage_is_blamed() {
+        let culprit = |free_mb, written_mb: &[u64]| {
+            let disk = disk(free_mb, 1_000_000);
+            let steps = written_mb.iter().map(|mb| DiskUse { bytes: mb * MB, files: 1 });
+            disk.culprit(disk.shortage(None).unwrap(), &steps.collect::<Vec<_>>())
+        };
+        assert_eq!(culprit(0, &[300, 9_000, 1]), Some(1));
+        assert_eq!(culprit(0, &[200]), None, "the disk would still be short");
+        assert_eq!(culprit(249, &[2]), None, "it only happened to write last");
+        assert_eq!(culprit(0, &[]), None);
+
+        let steps = [DiskUse { bytes: MB, files: 999 }, DiskUse { bytes: 0, files: 1_000 }];
+        assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps), Some(1));
+        assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps[..1]), None);
+        assert_eq!(disk(0, 1).culprit(DiskShortage::ReadOnly, &steps), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@ mod io;
 mod stream;
 
 pub use agent::{Agent, WorkerIdentity};
-pub use disk::{DiskShortage, FileSystemStats, default_min_free_bytes};
+pub use disk::{DiskShortage, DiskUse, FileSystemStats, default_min_free_bytes};
 pub use fence_table::{RecoveredLease, RecoveredState};
 pub use io::{AgentInput, AgentOutput, DisconnectReason, StopCause};
 

@@ -166,6 +166,7 @@ fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 

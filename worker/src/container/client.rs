@@ -1,11 +1,7 @@
-//! The container client: runs one container, from pulling its image to collecting its exit code.
+//! The client of an engine: runs one container, from pulling its image to collecting its exit code.
 
 use std::collections::HashMap;
 use std::env;
-use std::ffi::OsStr;
-use std::fs::{self, OpenOptions};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
@@ -13,22 +9,18 @@ use dagmar_common::code_identity;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
+use dagmar_supervisor::protocol::Usage;
 use rustix::termios::Termios;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_stream::StreamExt;
 
 use super::engine::{Engine, engine_message};
-use super::images;
+use super::mounts::{self, Source};
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
 use super::terminal::{self, forward_stdin};
-use crate::stages::MOUNTS_FILE;
-use crate::task::{exported_variables, outputs, variables};
-
-/// Variables that name the trial's files to mount read-only.
-const INPUT_FILES: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAILURES"];
-
-/// The variable that names the trial's output file, which is mounted writable.
-const OUTPUT: &str = "DAGMAR_OUTPUT";
+use super::{images, report};
+use crate::task::variables;
 
 /// How often to check that the supervisor is still alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,9 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PERIOD_US: i64 = 100_000;
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
-pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
-    let engine = Engine::connect().await?;
-    let image = images::resolve(&engine, spec).await?;
+pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
+    let image = images::resolve(engine, spec).await?;
     let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let user = match rustix::process::geteuid() {
         user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
@@ -68,6 +59,7 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     }
     let mut size = None;
     let mut exited = Box::pin(engine.follow(&name, attached.output));
+    let (mut samples, mut usage) = (Box::pin(engine.usage(&name)), None::<Usage>);
     let code = loop {
         let current_size = terminal.as_ref().and_then(|_| terminal::size());
         if let Some(current_size) = current_size.filter(|_| size != current_size) {
@@ -76,6 +68,10 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
         }
         tokio::select! {
             code = &mut exited => break code.map_err(to_message)?,
+            Some(sample) = samples.next() => {
+                let earlier = usage.map_or(0, |usage| usage.peak_memory);
+                usage = Some(Usage { peak_memory: sample.peak_memory.max(earlier), ..sample });
+            }
             _ = sigterm.recv() => engine.terminate(&name).await,
             // Without a supervisor the trial has no outcome; the reaper removes the container.
             () = tokio::time::sleep(POLL_INTERVAL) => if rustix::process::getppid() != parent {
@@ -91,14 +87,12 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     engine.remove(&name).await;
     reaper.release();
     let digest = container_engine::digests(image).into_iter().next().unwrap_or(id);
-    let record = |kind, identifier: &str| {
-        let identity = code_identity::output(kind, identifier);
-        outputs::append_identity(Path::new(&variable(OUTPUT)), &identity)
-            .map_err(|error| format!("cannot record the image digest: {error}"))
-    };
-    record(code_identity::IMAGE, &digest)?;
+    report(code_identity::IMAGE, &digest)?;
+    // Without a sample the usage is unknown, and must not be mistaken for that of this process.
+    let usage = usage.map(|Usage { cpu_us, peak_memory }| format!("{cpu_us} {peak_memory}"));
+    report(code_identity::USAGE, usage.as_deref().unwrap_or("unknown"))?;
     if was_oom_killed {
-        record(code_identity::OUT_OF_MEMORY, "killed")?;
+        report(code_identity::OUT_OF_MEMORY, "killed")?;
     }
     Ok(u8::try_from(code).unwrap_or(u8::MAX))
 }
@@ -117,7 +111,8 @@ fn create_body(
         memory: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
         // No swap beyond the memory.
         memory_swap: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
-        mounts: Some(mounts(spec)?),
+        pids_limit: spec.max_processes.map(i64::from),
+        mounts: Some(mounts::mounts(spec)?.into_iter().map(engine_mount).collect()),
         // The client forwards the output, so the engine need not store it too.
         log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
         ..HostConfig::default()
@@ -148,46 +143,12 @@ fn create_body(
     })
 }
 
-/// Mounts the trial's files at their host paths, so that its variables stay valid.
-fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
-    let bind = |path: &Path, read_only| Mount {
-        typ: Some(MountType::BIND),
-        source: Some(path.to_string_lossy().into_owned()),
-        target: Some(path.to_string_lossy().into_owned()),
-        read_only: Some(read_only),
-        ..Mount::default()
+fn engine_mount(mounts::Mount { source, target, is_read_only }: mounts::Mount) -> Mount {
+    let (typ, source) = match source {
+        Source::Host(path) => (MountType::BIND, Some(path.to_string_lossy().into_owned())),
+        Source::EmptyDirectory => (MountType::TMPFS, None),
+        Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
     };
-    let source = Some(spec.library_source.to_string_lossy().into_owned());
-    let mut mounts =
-        vec![bind(&spec.project, false), Mount { source, ..bind(&spec.library, true) }];
-    mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
-    mounts.extend(spec.hidden.iter().map(|path| {
-        if path.is_dir() {
-            Mount { typ: Some(MountType::TMPFS), source: None, ..bind(path, false) }
-        } else {
-            Mount { source: Some("/dev/null".to_owned()), ..bind(path, true) }
-        }
-    }));
-    let inputs = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
-    mounts.extend(inputs.map(|path| bind(&path, true)));
-    if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {
-        mounts.push(bind(&scratch, false));
-        let inputs = fs::read(scratch.join(MOUNTS_FILE)).unwrap_or_default();
-        let inputs = inputs.split(|byte| *byte == 0).filter(|path| !path.is_empty());
-        mounts.extend(inputs.map(|path| bind(Path::new(OsStr::from_bytes(path)), true)));
-    }
-    let socket = env::var_os(variables::DATA_SOCKET).map(PathBuf::from);
-    mounts.extend(socket.as_deref().and_then(Path::parent).map(|directory| bind(directory, true)));
-    if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
-        // The engine mounts only what exists.
-        let metrics = outputs::metrics_path(&output);
-        for file in [&output, &metrics] {
-            OpenOptions::new().append(true).create(true).open(file)?;
-        }
-        mounts.push(bind(&metrics, false));
-        let exports = exported_variables::exports_path(&output);
-        mounts.extend(exports.exists().then(|| bind(&exports, false)));
-        mounts.push(bind(&output, false));
-    }
-    Ok(mounts)
+    let (typ, target) = (Some(typ), Some(target.to_string_lossy().into_owned()));
+    Mount { typ, source, target, read_only: Some(is_read_only), ..Mount::default() }
 }

@@ -11,9 +11,10 @@ use bollard::models::{ContainerCreateBody, ImageInspect};
 use bollard::query_parameters::{
     AttachContainerOptionsBuilder, CreateContainerOptionsBuilder, CreateImageOptionsBuilder,
     KillContainerOptionsBuilder, RemoveContainerOptionsBuilder, ResizeContainerTTYOptionsBuilder,
-    StartContainerOptions, WaitContainerOptions,
+    StartContainerOptions, StatsOptionsBuilder, WaitContainerOptions,
 };
 use dagmar_integrations::container_engine;
+use dagmar_supervisor::protocol::Usage;
 use tokio_stream::{Stream, StreamExt};
 
 /// The interval between progress lines during a pull.
@@ -30,7 +31,7 @@ impl Engine {
             let host = host.map_or_else(|_| String::new(), |host| format!(" at {host}"));
             format!(
                 "cannot connect to a container engine{host}: {}; start Docker or Podman, or set \
-                 DOCKER_HOST to its socket",
+                 DOCKER_HOST to its socket, or install Apptainer",
                 engine_message(&error)
             )
         })
@@ -122,6 +123,24 @@ impl Engine {
             Some(Err(error)) => Err(error),
             None => Err(Error::RequestTimeoutError),
         }
+    }
+
+    /// The CPU time and the current memory of a running container, about once a second.
+    pub fn usage(&self, name: &str) -> impl Stream<Item = Usage> {
+        let options = StatsOptionsBuilder::default().stream(true).build();
+        let samples = self.0.stats(name, Some(options)).filter_map(|stats| {
+            let stats = stats.ok()?;
+            // The sample of a container that has exited has only zeros.
+            let cpu_ns = stats.cpu_stats?.cpu_usage?.total_usage.filter(|time| *time > 0)?;
+            let memory = stats.memory_stats?;
+            // Resident memory without the page cache, by its names in both versions of cgroups.
+            let names = ["anon", "file_mapped", "total_rss", "total_mapped_file"];
+            let parts = memory.stats.unwrap_or_default();
+            let resident = names.iter().filter_map(|name| parts.get(*name).copied());
+            let peak_memory = resident.reduce(u64::saturating_add).or(memory.usage)?;
+            Some(Usage { cpu_us: cpu_ns / 1_000, peak_memory })
+        });
+        samples.fuse()
     }
 
     pub async fn resize(&self, name: &str, (rows, columns): (i32, i32)) {

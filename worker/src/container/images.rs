@@ -1,17 +1,25 @@
 //! Image digests. A tag such as `app:latest` is mutable, so only a digest identifies an image.
 
+use std::path::Path;
+
 use bollard::models::ImageInspect;
 use dagmar_integrations::container_engine;
 
+use super::apptainer;
 use super::engine::Engine;
 use super::spec::ContainerSpec;
 use crate::run_as;
 
-/// The digests of a local image; empty if the image or the engine is missing. Must be called
-/// outside of an async runtime.
-pub fn local_image_digests(name: &str) -> Vec<String> {
+/// The identity that a step would record for an image; None if this host cannot tell before the
+/// step runs. Must be called outside of an async runtime.
+pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
     // A submitter's text becomes part of the request, so the engine must see the task user.
-    run_as::impersonate(|| container_engine::local_image_digests(name))
+    run_as::impersonate(|| {
+        if apptainer::is_own_image(name) {
+            return apptainer::file_id(name, project);
+        }
+        container_engine::local_image_digests(name).into_iter().next()
+    })
 }
 
 /// The image of the earlier run if it is still available, else the one that the step names.

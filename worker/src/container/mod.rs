@@ -4,25 +4,36 @@
 //! trial, forwards its output, and exits with its exit code. A second process, the *reaper*,
 //! removes the container if the client dies for any reason. A container therefore never outlives
 //! its client, and the rest of the worker needs no knowledge of containers.
+//!
+//! Without an engine, or for an image that only it can run, the client starts Apptainer instead.
 
+mod apptainer;
 mod client;
 mod engine;
 mod images;
+mod mounts;
 mod reaper;
 mod spec;
 mod terminal;
 
+use std::env;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-pub use images::local_image_digests;
+use dagmar_common::code_identity;
+use engine::Engine;
+pub use images::local_image_id;
 pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
 
 use crate::executor::LAUNCH_FAILED_EXIT_CODE;
+use crate::task::outputs;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
+
+/// Chooses between an engine and Apptainer on a host that has both.
+pub const ENGINE_VARIABLE: &str = "DAGMAR_CONTAINER_ENGINE";
 
 /// Starts bash if the image has it, else sh. `$0` is the directory of the `step` program.
 const SHELL_SCRIPT: &str = r#"
@@ -58,13 +69,42 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
     let argv = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let result = match serde_json::from_str(&first) {
-        Ok(spec) => runtime.block_on(client::run(&spec, argv)),
+        Ok(spec) => runtime.block_on(run(&spec, argv)),
         Err(error) => Err(format!("invalid container specification: {error}")),
     };
     match result {
         Ok(code) => ExitCode::from(code),
         Err(reason) => fail(&reason),
     }
+}
+
+/// Runs the command line `argv` in the specified container and returns its exit code.
+async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
+    let engine = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
+        _ if apptainer::is_own_image(&spec.image) => None,
+        "apptainer" => None,
+        "docker" | "podman" => Some(Engine::connect().await?),
+        "" => match Engine::connect().await {
+            Err(_) if apptainer::is_installed() => None,
+            connected => Some(connected?),
+        },
+        other => {
+            return Err(format!(
+                "{ENGINE_VARIABLE} is `{other}`; expected `docker`, `podman` or `apptainer`"
+            ));
+        }
+    };
+    match engine {
+        Some(engine) => client::run(&engine, spec, argv).await,
+        None => apptainer::run(spec, argv),
+    }
+}
+
+/// Tells the worker something about a container that has exited.
+fn report(kind: &str, text: &str) -> Result<(), String> {
+    let output = env::var_os(mounts::OUTPUT).unwrap_or_default();
+    outputs::append_identity(Path::new(&output), &code_identity::output(kind, text))
+        .map_err(|error| format!("cannot write the step's output file: {error}"))
 }
 
 fn fail(reason: &str) -> ExitCode {

@@ -38,9 +38,10 @@ pub struct ContainerSpec {
     pub cpu_millis: u32,
     /// In bytes; 0: no limit.
     pub memory: u64,
+    pub max_processes: Option<u32>,
 }
 
-/// Runs a task in a container of Docker or Podman.
+/// Runs a task in a container of Docker, Podman or Apptainer.
 pub struct ContainerExecutor;
 
 impl Executor for ContainerExecutor {
@@ -50,7 +51,8 @@ impl Executor for ContainerExecutor {
 }
 
 impl ContainerSpec {
-    fn for_launch(TaskLaunch { task, project, python }: TaskLaunch<'_>) -> ContainerSpec {
+    fn for_launch(launch: TaskLaunch<'_>) -> ContainerSpec {
+        let TaskLaunch { task, project, python, max_processes } = launch;
         let recorded = task.environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         ContainerSpec {
             image: task.environment.container.clone().unwrap_or_default(),
@@ -66,6 +68,7 @@ impl ContainerSpec {
             variables: variables::declared_by(task),
             cpu_millis: task.resources.cpu_millis,
             memory: amount_of(&task.placement.amounts, MEMORY),
+            max_processes,
         }
     }
 

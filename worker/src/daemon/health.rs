@@ -6,13 +6,13 @@ use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
-use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::driver::WorkerDriver;
+use crate::executor::disk_use::measure;
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
-const MONITORED_DIRS: [&str; 4] = ["workspaces", "blobs", "work", "logs"];
+const MONITORED_DIRS: [&str; 5] = ["workspaces", "scratch", "blobs", "work", "logs"];
 
 pub struct HealthCheck {
     directories: Vec<PathBuf>,
@@ -29,7 +29,8 @@ impl HealthCheck {
         HealthCheck { directories, min_free_bytes, next_check: BootTime(0), last_fault: None }
     }
 
-    /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy.
+    /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy,
+    /// and before a step that fills the disk is killed.
     pub fn run_if_due(&mut self, now: BootTime, driver: &mut WorkerDriver) {
         if now < self.next_check {
             return;
@@ -38,7 +39,10 @@ impl HealthCheck {
         let evicted = self
             .find_fault()
             .map_or(Ok(()), |(_, space, fault)| driver.evict_caches(space.bytes_to_evict(fault)));
-        let fault = self.find_fault().map(|(directory, _, fault)| describe(directory, fault));
+        let fault = self.find_fault().map(|(directory, _, fault)| {
+            driver.runner().kill_step_that_fills(directory);
+            describe(directory, fault)
+        });
         if fault != self.last_fault {
             if let Err(error) = evicted {
                 tracing::warn!("{error}");
@@ -60,16 +64,6 @@ impl HealthCheck {
             Some((directory.as_path(), space, space.shortage(self.min_free_bytes)?))
         })
     }
-}
-
-fn measure(directory: &Path) -> Option<FileSystemStats> {
-    let stats = statvfs(directory).ok()?;
-    Some(FileSystemStats {
-        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
-        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
-        free_inodes: (stats.f_files > 0).then_some(stats.f_favail),
-        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY),
-    })
 }
 
 /// The reason omits the current free space, because every change of text costs a new hello.

@@ -24,7 +24,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
-use dagmar_common::limits::{CACHE_BYTES_DEFAULT, TERMINATION_GRACE_PERIOD};
+use dagmar_common::limits::{
+    CACHE_BYTES_DEFAULT, STEP_PROCESSES_DEFAULT, TERMINATION_GRACE_PERIOD,
+};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_common::trace_ids;
 use dagmar_daemon::log::LogArguments;
@@ -41,15 +43,16 @@ use tokio::sync::{oneshot, watch};
 
 use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
+use crate::executor::StepLimits;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::process::ExecutorConfig;
-use crate::resources;
 use crate::run_as::RunAs;
 use crate::stages::{Stages, StorageSettings, single_line};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::secrets;
 use crate::task::thread_counts;
 use crate::trial_records::{self, Leftovers};
+use crate::{container, resources};
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
 const FLUSH_INTERVAL: Span = Span::from_millis(200);
@@ -110,6 +113,13 @@ pub struct WorkerArguments {
     /// or 5% of a small disk]
     #[arg(long, value_name = "SIZE", value_parser = config::parse_size)]
     pub min_free_space: Option<u64>,
+    /// Kill a step that has more processes and threads than this at once, or 0 for no limit
+    #[arg(long, value_name = "N", default_value_t = STEP_PROCESSES_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=1 << 22))]
+    pub max_processes: u32,
+    /// Enforce the limits of steps only with the watchdog, even if cgroups are available
+    #[arg(long)]
+    pub no_cgroups: bool,
     /// Disk space for cached artifacts and inputs, such as 200GB. Files in use can exceed it
     /// [default: 20GB]
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", value_parser = config::parse_size)]
@@ -181,6 +191,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         }
     }
     let labels = secrets::labels(&secrets).into_iter().chain(arguments.label);
+    let limits = StepLimits::set_up(
+        !arguments.no_cgroups,
+        arguments.max_processes,
+        arguments.min_free_space,
+    );
     let identity = WorkerIdentity {
         worker,
         incarnation,
@@ -191,6 +206,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         protocol_version: PROTOCOL_VERSION,
         resources,
         lost_after: arguments.lost_after,
+        enforcement: limits.enforcement(),
     };
     let (events, inputs) = unbounded();
     let waker = events.clone();
@@ -207,7 +223,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         min_free_bytes: arguments.min_free_space,
     };
     let stages = Stages::isolated(&data_dir, store, run_as.clone(), settings, wake.clone())?;
-    let config = ExecutorConfig { secrets, ..executor_config(&data_dir, gpus, run_as)? };
+    let config = ExecutorConfig {
+        secrets,
+        limits: Some(limits),
+        ..executor_config(&data_dir, gpus, run_as)?
+    };
     let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
     let mut driver = driver.map_err(|error| {
         Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
@@ -439,7 +459,7 @@ fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<R
 
 /// Tasks get a clean environment, with only those variables of the daemon that programs expect.
 fn inherited_variables() -> Vec<(OsString, OsString)> {
-    const INHERITED: [&str; 25] = [
+    const INHERITED: [&str; 28] = [
         "PATH",
         "HOME",
         "USER",
@@ -448,6 +468,9 @@ fn inherited_variables() -> Vec<(OsString, OsString)> {
         "TZ",
         "TMPDIR",
         "DOCKER_HOST",
+        container::ENGINE_VARIABLE,
+        "APPTAINER_CACHEDIR",
+        "APPTAINER_TMPDIR",
         "http_proxy",
         "https_proxy",
         "no_proxy",

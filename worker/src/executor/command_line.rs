@@ -32,25 +32,24 @@ cd -P . && printf '%s\0' "$@" >"$0/words" && pwd >"$0/directory" &&
 env -0 >"$0/unfinished" && mv "$0/unfinished" "$0/environment" || exit
 until [ -e "$0/end" ]; do sleep 0.1; done"#;
 
-/// Builds the full command line of a task of the project in `directory`, including launchers.
+/// Builds the full command line of a task, including launchers.
 /// With a `report`, the command runs under the tracer.
 pub(super) fn command_line(
     command: &TaskCommand,
-    task: &Task,
-    python: &PythonSdk,
+    launch: TaskLaunch<'_>,
     environment: Option<VirtualEnvironment>,
-    directory: &Path,
     terminal: Option<&Path>,
     report: Option<&Path>,
 ) -> Result<CommandLine, String> {
-    let mut line = base_command_line(command, task, python, environment.as_ref(), directory);
+    let TaskLaunch { task, project, python, .. } = launch;
+    let mut line = base_command_line(command, task, python, environment.as_ref(), project);
     if let Some(report) = report {
         let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
         line = line.and_then(|line| line.prefixed_with(&[program, argument, report.as_os_str()]));
     }
     // A plugin may run the step on another host, which cannot reach the terminal.
     let executor = if terminal.is_some() { super::built_in(task) } else { super::for_task(task) };
-    let launcher = executor.launcher(TaskLaunch { task, project: directory, python });
+    let launcher = executor.launcher(launch);
     if !launcher.is_empty() {
         line = line.and_then(|line| line.prefixed_with(&launcher));
     }

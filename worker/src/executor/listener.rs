@@ -4,20 +4,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_common::code_identity;
+use dagmar_common::graph::{MEMORY, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartedTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::display::format_span_short;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::ResourceUsage;
 use dagmar_daemon::clock;
 use dagmar_supervisor::protocol::{
-    self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
+    self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started, Usage,
 };
 use dagmar_supervisor::time_limit::load_limit_us;
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
 use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
+use super::{disk_use, step_limits};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
@@ -144,7 +147,9 @@ impl Listener {
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         let Some(running) = self.shared.trials().remove(fence) else { return };
         running.close_metrics(&self.shared.logs);
-        let exit_status = status_of(exited);
+        let disk_fault = self.disk_fault(&running, exited);
+        let out_of_disk = disk_fault.as_ref().map(|_| TrialStatus::Failed(ExitReason::OutOfDisk));
+        let exit_status = out_of_disk.or_else(|| status_of(exited));
         // Such a trial is not published.
         if matches!(exit_status, None | Some(TrialStatus::Cancelled))
             && running.task_and_dir.0.is_traced()
@@ -152,6 +157,10 @@ impl Listener {
             outputs::remove_report(&running.output);
         }
         let has_output_files = exit_status == Some(TrialStatus::Succeeded);
+        let report = |bytes: &[u8]| {
+            let (stream, at) = (LogStream::Stderr, Some(clock::wall()));
+            self.shared.logs.append(fence, LogText { stream, at, omitted_bytes: 0, bytes });
+        };
         let (status, mut outputs, message) = match exit_status {
             None => {
                 self.shared.logs.finish(fence, exited.omitted, false);
@@ -159,33 +168,26 @@ impl Listener {
                 self.reports.push(TrialReport::Returned { fence, started: true });
                 return;
             }
-            Some(TrialStatus::Succeeded) => collect_outputs(&running, &|bytes| {
-                let text = LogText {
-                    stream: LogStream::Stderr,
-                    at: Some(clock::wall()),
-                    omitted_bytes: 0,
-                    bytes,
-                };
-                self.shared.logs.append(fence, text);
-            }),
+            Some(TrialStatus::Succeeded) => collect_outputs(&running, &report),
             Some(status) => {
                 let mut code_outputs = outputs::read_identities(&running.output);
                 running.remove_outputs();
-                let identities = code_outputs.len();
-                code_outputs.retain(|output| {
-                    OutputKind::CodeIdentity.name_in(&output.key)
-                        != Some(code_identity::OUT_OF_MEMORY)
-                });
-                let is_reported_oom = code_outputs.len() < identities;
-                let is_oom = is_reported_oom || was_killed(&status) && self.shared.oom.claim_kill();
+                let is_reported_oom =
+                    take_report(&mut code_outputs, code_identity::OUT_OF_MEMORY).is_some();
+                // A kill at a limit is claimed too, so that no other step is blamed for it.
+                let may_be_oom = was_killed(&status) || exited.cause == ExitCause::MemoryLimit;
+                let is_oom = is_reported_oom || may_be_oom && self.shared.oom.claim_kill();
                 let out_of_memory = TrialStatus::Failed(ExitReason::OutOfMemory);
-                let message = match running.task_and_dir.0.time_limit {
-                    Some(limit) if exited.cause == ExitCause::LoadTimeLimit => load_timeout(limit),
-                    _ => String::new(),
-                };
+                if let Some(message) = disk_fault.or_else(|| self.limit_message(&running, exited)) {
+                    report(format!("{message}\n").as_bytes());
+                }
+                let timeout = running.task_and_dir.0.time_limit;
+                let timeout = timeout.filter(|_| exited.cause == ExitCause::LoadTimeLimit);
+                let message = timeout.map(load_timeout).unwrap_or_default();
                 (if is_oom { out_of_memory } else { status }, code_outputs, message)
             }
         };
+        let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut outputs);
         self.shared.trials().cold_steps.record_status(running.fork_step, &status);
         let has_environment =
             running.attempt.as_ref().is_none_or(|attempt| attempt.add_environment(&mut outputs));
@@ -207,6 +209,7 @@ impl Listener {
             outputs,
             log: finished.location,
             last_lines: last_lines_with(&finished, &message).into(),
+            usage,
         };
         let publishes = running.publishes
             || !has_environment
@@ -228,6 +231,37 @@ impl Listener {
             TrialReport::Finished(outcome)
         };
         self.reports.push(report);
+    }
+
+    /// The error of a trial that was killed for filling the disk, or that has failed before the
+    /// worker noticed.
+    fn disk_fault(&self, running: &RunningTrial, exited: &Exited) -> Option<String> {
+        let min_free_bytes = self.shared.limits.as_ref()?.min_free_bytes;
+        let fault = match exited.cause {
+            ExitCause::Killed => running.disk_fault.clone(),
+            ExitCause::Natural if exited.exit != ProcessExit::Code(0) => {
+                let files = running.files()?;
+                let blame = |directory: &PathBuf| {
+                    disk_use::find_culprit(directory, min_free_bytes, std::iter::once(&files))
+                };
+                files.directories.iter().find_map(blame).map(|(_, message)| message)
+            }
+            _ => None,
+        }?;
+        let step = running.attempt.as_ref().map(|attempt| attempt.step_reference());
+        warn!("step {} has filled the disk, and fails", step.unwrap_or_default());
+        Some(fault)
+    }
+
+    fn limit_message(&self, running: &RunningTrial, exited: &Exited) -> Option<String> {
+        let task = &running.task_and_dir.0;
+        match exited.cause {
+            ExitCause::MemoryLimit => Some(step_limits::memory_message(task)),
+            ExitCause::ProcessLimit => {
+                Some(step_limits::processes_message(self.shared.limits_of(task).processes))
+            }
+            _ => None,
+        }
     }
 
     fn on_spawn_failed(&mut self, fence: Fence, stage: SpawnStage, errno: i32) {
@@ -320,6 +354,8 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
         (ExitCause::TimeLimit | ExitCause::LoadTimeLimit, _) => {
             TrialStatus::Failed(ExitReason::TimeLimit)
         }
+        (ExitCause::MemoryLimit, _) => TrialStatus::Failed(ExitReason::OutOfMemory),
+        (ExitCause::ProcessLimit, _) => TrialStatus::Failed(ExitReason::ProcessLimit),
         (ExitCause::Natural, ProcessExit::Code(0)) => TrialStatus::Succeeded,
         (ExitCause::Natural, ProcessExit::Code(code)) => {
             TrialStatus::Failed(ExitReason::Code(code))
@@ -327,6 +363,33 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
         (ExitCause::Natural, ProcessExit::Signal(signal)) => {
             TrialStatus::Failed(ExitReason::Signal(signal))
         }
+    })
+}
+
+/// Removes what the client of a container has reported among the code identities.
+fn take_report(outputs: &mut Vec<OutputValue>, kind: &str) -> Option<String> {
+    let is_report = |it: &OutputValue| OutputKind::CodeIdentity.name_in(&it.key) == Some(kind);
+    let index = outputs.iter().position(is_report)?;
+    Some(outputs.remove(index).value.unquoted())
+}
+
+/// The usage of a trial. The supervisor has `measured` only the launcher of a step that runs in a
+/// container of an engine, or wherever a plugin puts it.
+fn usage_of(task: &Task, measured: Usage, outputs: &mut Vec<OutputValue>) -> Option<ResourceUsage> {
+    let reported = take_report(outputs, code_identity::USAGE);
+    let used = match reported.filter(|_| task.environment.container.is_some()) {
+        _ if task.environment.executor.is_some() => return None,
+        Some(report) => {
+            let (cpu_us, peak_memory) = report.split_once(' ')?;
+            Usage { cpu_us: cpu_us.parse().ok()?, peak_memory: peak_memory.parse().ok()? }
+        }
+        None => measured,
+    };
+    Some(ResourceUsage {
+        cpu_time: Span(used.cpu_us),
+        peak_memory: used.peak_memory,
+        requested_cpu_millis: task.resources.cpu_millis,
+        requested_memory: amount_of(&task.placement.amounts, MEMORY),
     })
 }
 

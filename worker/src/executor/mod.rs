@@ -5,6 +5,7 @@
 //! process that is, so these guarantees hold for all of them.
 
 mod command_line;
+pub(crate) mod disk_use;
 mod exit_recovery;
 pub mod gpus;
 mod journal;
@@ -13,12 +14,14 @@ mod oom;
 pub(crate) mod plugin;
 pub mod process;
 pub mod residents;
+mod step_limits;
 mod trials;
 
 use std::path::Path;
 
 use dagmar_common::graph::Task;
 pub(crate) use exit_recovery::wait_for_writer;
+pub use step_limits::StepLimits;
 pub use trials::TrialReport;
 pub(crate) use trials::spawn_failure_outcome;
 
@@ -35,6 +38,8 @@ pub struct TaskLaunch<'a> {
     /// The project, or the trial's copy of it.
     pub project: &'a Path,
     pub python: &'a PythonSdk,
+    /// The limit for a launcher whose command is not one of its descendants.
+    pub max_processes: Option<u32>,
 }
 
 /// A way to run the command of a task.

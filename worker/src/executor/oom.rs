@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use dagmar_supervisor::cgroup;
 use dagmar_supervisor::sync::lock;
+
+use crate::cgroups::Cgroups;
 
 /// An older kill is not attributed to an exit.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(10);
-const COUNTER: &str = "oom_kill ";
 
 pub struct OomDetector {
-    /// `memory.events` of the cgroup of this process (version 2), else `/proc/vmstat`, which counts
-    /// the kills of the whole machine.
+    /// `memory.events` of the cgroup in which steps without a memory limit run (version 2), else
+    /// `/proc/vmstat`, which counts the kills of the whole machine.
     file: PathBuf,
     counts: Mutex<Counts>,
 }
@@ -29,8 +31,12 @@ struct Counts {
 }
 
 impl OomDetector {
-    pub fn detect() -> OomDetector {
-        OomDetector::new(Path::new("/sys/fs/cgroup"), Path::new("/proc"))
+    pub fn detect(cgroups: Option<&Cgroups>) -> OomDetector {
+        let events = cgroups.map(|cgroups| cgroups.parents().pids.join("memory.events"));
+        match events.filter(|file| file.exists()) {
+            Some(file) => OomDetector::reading(file),
+            None => OomDetector::new(Path::new("/sys/fs/cgroup"), Path::new("/proc")),
+        }
     }
 
     fn new(cgroups: &Path, proc: &Path) -> OomDetector {
@@ -38,6 +44,10 @@ impl OomDetector {
         let cgroup = cgroup.lines().find_map(|line| line.strip_prefix("0::/"));
         let events = cgroup.map(|cgroup| cgroups.join(cgroup).join("memory.events"));
         let file = events.filter(|file| file.exists()).unwrap_or_else(|| proc.join("vmstat"));
+        OomDetector::reading(file)
+    }
+
+    fn reading(file: PathBuf) -> OomDetector {
         let now = read_counter(&file);
         let counts = Mutex::new(Counts { older: now, recent: now, sampled_at: Instant::now() });
         OomDetector { file, counts }
@@ -64,9 +74,7 @@ impl OomDetector {
 
 /// Returns 0 if the kernel has no such counter.
 fn read_counter(file: &Path) -> u64 {
-    let text = fs::read_to_string(file).unwrap_or_default();
-    let count = text.lines().find_map(|line| line.strip_prefix(COUNTER)?.trim().parse().ok());
-    count.unwrap_or(0)
+    cgroup::counter(file, "oom_kill")
 }
 
 #[cfg(test)]

@@ -32,12 +32,12 @@ use rustix::io::Errno;
 use tracing::{debug, warn};
 
 use super::command_line::{CommandLine, command_line};
-use super::exit_recovery;
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::residents::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
+use super::{TaskLaunch, disk_use, exit_recovery};
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
@@ -125,7 +125,7 @@ impl TrialRunner {
             pending_requests: RequestBatch::default(),
             supervisor_lost: false,
         };
-        let shared = Shared::new(trials, logs);
+        let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
         let (program, on_disconnect) = (&config.supervisor_binary, &config.on_disconnect);
@@ -156,6 +156,7 @@ impl TrialRunner {
         }
         let project = config.directory.clone();
         let python = config.install_python()?;
+        shared.limits.iter().for_each(|limits| limits.share_with(&supervisor));
         Ok(TrialRunner {
             supervisor,
             shared,
@@ -347,6 +348,7 @@ impl TrialRunner {
             output_max: LOG_BYTES_MAX,
             exclusive: start.task.guarantees.exclusive,
             cpu_millis: start.task.resources.cpu_millis,
+            limits: self.shared.limits_of(&start.task),
         }));
         trials.records.requested(fence, recorded_trial(start));
         let running = RunningTrial {
@@ -360,6 +362,7 @@ impl TrialRunner {
             program: line.program,
             fork_step: fork.flatten(),
             started_at: None,
+            disk_fault: None,
             task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
             publishes,
             workspace,
@@ -409,10 +412,10 @@ impl TrialRunner {
         let (task, python) = (&start.task, &self.python);
         let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
+        let max_processes = self.shared.limits_of(task).processes;
+        let launch = TaskLaunch { task, project, python, max_processes };
         let line = environment.and_then(|environment| {
-            run_as::impersonate(|| {
-                command_line(command, task, python, environment, project, terminal, report)
-            })
+            run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
         });
         line.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))
     }
@@ -471,6 +474,23 @@ impl TrialRunner {
     pub fn kill(&self, fences: &[Fence]) {
         debug!(trials = fences.len(), "sending kill requests to the supervisor");
         self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
+    }
+
+    /// Kills the trial that is to blame if the disk of `directory` is short of space. It fails.
+    pub fn kill_step_that_fills(&self, directory: &Path) {
+        let Some(limits) = &self.shared.limits else { return };
+        let trials = self.shared.trials();
+        let files = trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files()?)));
+        let files: Vec<_> = files.collect();
+        drop(trials);
+        let candidates = files.iter().map(|(_, files)| files);
+        let culprit = disk_use::find_culprit(directory, limits.min_free_bytes, candidates);
+        let Some((index, message)) = culprit else { return };
+        let fence = files[index].0;
+        if let Some(running) = self.shared.trials().running.get_mut(&fence) {
+            running.disk_fault = Some(message);
+        }
+        self.kill(&[fence]);
     }
 
     /// Recalls trials that have not started.

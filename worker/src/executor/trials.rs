@@ -13,9 +13,11 @@ use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_supervisor::masks::Masks;
-use dagmar_supervisor::protocol::{Request, RequestBatch};
+use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
+use super::StepLimits;
+use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
@@ -58,6 +60,7 @@ pub(super) struct Shared {
     trials: Mutex<Trials>,
     pub(super) logs: Arc<LogStore>,
     pub(super) oom: OomDetector,
+    pub(super) limits: Option<StepLimits>,
 }
 
 pub(super) struct Trials {
@@ -99,6 +102,8 @@ pub(super) struct RunningTrial {
     /// The step that it belongs to, if its process can be a fork.
     pub(super) fork_step: Option<StepKey>,
     pub(super) started_at: Option<WallTime>,
+    /// The error of a trial that is being killed because it fills the disk.
+    pub(super) disk_fault: Option<String>,
     /// The task, and the directory in which it runs.
     pub(super) task_and_dir: (Arc<Task>, PathBuf),
     /// Whether the trial publishes files, or has a workspace.
@@ -115,20 +120,36 @@ impl RunningTrial {
         self.metrics.close(logs, exported.unwrap_or_default());
     }
 
+    /// Where it writes; None until it has started.
+    pub(super) fn files(&self) -> Option<TrialFiles> {
+        let workspace = self.workspace.as_ref().map(|workspace| workspace.path().to_owned());
+        let scratch = self.attempt.as_ref().map(|attempt| attempt.scratch.clone());
+        let directories = workspace.into_iter().chain(scratch).collect();
+        Some(TrialFiles { directories, started_at: self.started_at? })
+    }
+
     pub(super) fn remove_outputs(&self) {
         outputs::remove(&self.output, self.parameters.is_some());
     }
 }
 
 impl Shared {
-    pub(super) fn new(trials: Trials, logs: Arc<LogStore>) -> Arc<Self> {
-        let shared =
-            Arc::new(Shared { trials: Mutex::new(trials), logs, oom: OomDetector::detect() });
+    pub(super) fn new(
+        trials: Trials,
+        logs: Arc<LogStore>,
+        limits: Option<StepLimits>,
+    ) -> Arc<Self> {
+        let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
+        let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, oom, limits });
         let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
         if let Err(error) = spawn_thread("metrics", move || follow_metrics(&weak, &logs)) {
             tracing::warn!("metrics will appear only when their steps end: {error}");
         }
         shared
+    }
+
+    pub(super) fn limits_of(&self, task: &Task) -> Limits {
+        self.limits.as_ref().map(|limits| limits.for_task(task)).unwrap_or_default()
     }
 
     pub(super) fn trials(&self) -> MutexGuard<'_, Trials> {
@@ -206,5 +227,6 @@ pub(crate) fn spawn_failure_outcome(fence: Fence, text: &str, errno: i32) -> Out
         outputs: Vec::new(),
         log: None,
         last_lines: text.into(),
+        usage: None,
     }
 }

@@ -17,6 +17,7 @@ use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::step_path::format_step_reference;
 use dagmar_common::template::Template;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
@@ -58,6 +59,8 @@ const FREE_DIRS_MAX: usize = 256;
 
 pub struct Attempt {
     pub(super) start: StartTrial,
+    /// Its private directory, which may not exist yet.
+    pub scratch: PathBuf,
     pub(super) environment: OnceLock<Arc<Recording>>,
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     /// The parameters in which paths have replaced references.
@@ -96,6 +99,11 @@ pub struct AttemptTable {
 pub struct Attempts(pub(super) Arc<Workspaces>);
 
 impl Attempt {
+    /// `RUN/STEP`, for messages.
+    pub fn step_reference(&self) -> String {
+        format_step_reference(&self.start.name.run_id, &self.start.name.path)
+    }
+
     /// Whether there are inputs to check when the step ends.
     pub fn has_inputs(&self) -> bool {
         !lock(&self.inputs).is_empty()
@@ -149,6 +157,7 @@ impl AttemptTable {
             let (inputs, substituted, requests, cache_miss, staging_failure) = Default::default();
             let (start, environment) = (start.clone(), OnceLock::new());
             Arc::new(Attempt {
+                scratch: self.scratch_dir(start.fence),
                 start,
                 environment,
                 inputs,

@@ -141,6 +141,7 @@ fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 

@@ -120,6 +120,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/startup/sitecustomize.py",
     "runtime/step_api.py",
     "runtime/tracing.py",
+    "runtime/usage.py",
     "runtime/values.py",
     "runtime/views.py",
     "sdk.py",

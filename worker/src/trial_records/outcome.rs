@@ -1,17 +1,19 @@
 //! The stored form of an outcome in a worker's records.
 //!
 //! Version 1 of its bytes, little-endian: `fence u64 | status u8 | detail u32 | start i64 |
-//! duration u64 | log`, then the last lines as text, then each output as
+//! duration u64 | log | usage`, then the last lines as text, then each output as
 //! `source u8 | name | value`. The log is `0`, or `1 | fence u64 | segment u32 | offset u64 |
-//! length u64 | dropped u64`. A text is `length u32 | bytes`.
+//! length u64 | dropped u64`. The usage is `0`, or `1 | CPU time u64 | peak memory u64 |
+//! requested CPUs u32 | requested memory u64`. A text is `length u32 | bytes`.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::ResourceUsage;
 use dagmar_common::value::Value;
 
 pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
-    let Outcome { fence, status, started_at, duration, outputs, log, last_lines } = outcome;
+    let Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage } = outcome;
     out.extend(fence.0.to_le_bytes());
     let (kind, detail) = match *status {
         TrialStatus::Succeeded => (0, 0),
@@ -22,6 +24,8 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
         TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u32),
         TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
         TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
+        TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
+        TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
     };
     out.push(kind);
     out.extend(detail.to_le_bytes());
@@ -32,6 +36,13 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
         [offset, length, dropped_bytes].iter().for_each(|number| out.extend(number.to_le_bytes()));
+    }
+    out.push(u8::from(usage.is_some()));
+    if let Some(usage) = usage {
+        out.extend(usage.cpu_time.0.to_le_bytes());
+        out.extend(usage.peak_memory.to_le_bytes());
+        out.extend(usage.requested_cpu_millis.to_le_bytes());
+        out.extend(usage.requested_memory.to_le_bytes());
     }
     write_text(last_lines, out);
     for output in outputs {
@@ -64,6 +75,8 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         5 => TrialStatus::Failed(ExitReason::NotStarted(detail as i32)),
         6 => TrialStatus::Failed(ExitReason::InvalidOutput),
         7 => TrialStatus::Failed(ExitReason::OutOfMemory),
+        8 => TrialStatus::Failed(ExitReason::ProcessLimit),
+        9 => TrialStatus::Failed(ExitReason::OutOfDisk),
         _ => return None,
     };
     let started_at = WallTime(i64::from_le_bytes(fields.take()?));
@@ -79,6 +92,16 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         }),
         _ => return None,
     };
+    let usage = match fields.take()? {
+        [0] => None,
+        [1] => Some(ResourceUsage {
+            cpu_time: Span(u64::from_le_bytes(fields.take()?)),
+            peak_memory: u64::from_le_bytes(fields.take()?),
+            requested_cpu_millis: u32::from_le_bytes(fields.take()?),
+            requested_memory: u64::from_le_bytes(fields.take()?),
+        }),
+        _ => return None,
+    };
     let last_lines = fields.text()?.into();
     let mut outputs = Vec::new();
     while !fields.0.is_empty() {
@@ -90,7 +113,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
         outputs.push(OutputValue { key: name, value, source });
     }
-    Some(Outcome { fence, status, started_at, duration, outputs, log, last_lines })
+    Some(Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage })
 }
 
 struct Fields<'a>(&'a [u8]);
@@ -137,6 +160,12 @@ mod tests {
                 dropped_bytes: 5,
             }),
             last_lines: "é\nend".into(),
+            usage: Some(ResourceUsage {
+                cpu_time: Span(1),
+                peak_memory: 2,
+                requested_cpu_millis: 3,
+                requested_memory: 4,
+            }),
         }
     }
 
@@ -149,10 +178,13 @@ mod tests {
             ExitReason::NotStarted(-2),
             ExitReason::InvalidOutput,
             ExitReason::OutOfMemory,
+            ExitReason::ProcessLimit,
+            ExitReason::OutOfDisk,
         ];
         let statuses = failures.map(TrialStatus::Failed).into_iter();
         for status in statuses.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]) {
-            let plain = Outcome { log: None, outputs: Vec::new(), ..full_outcome(status) };
+            let plain =
+                Outcome { log: None, usage: None, outputs: Vec::new(), ..full_outcome(status) };
             for outcome in [full_outcome(status), plain] {
                 let mut bytes = Vec::new();
                 encode(&outcome, &mut bytes);
@@ -178,6 +210,8 @@ mod tests {
             &[251, 255, 255, 255, 255, 255, 255, 255, 7, 0, 0, 0, 0, 0, 0, 0],
             &[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
             &[4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0],
+            &[3, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0],
             &[6, 0, 0, 0, 195, 169, b'\n', b'e', b'n', b'd'],
             &[0, 1, 0, 0, 0, b'a', 4, 0, 0, 0, b'1', b'.', b'1', b'0'],
             &[1, 1, 0, 0, 0, b'b', 2, 0, 0, 0, b'[', b']'],

@@ -63,6 +63,7 @@ fn succeeded(fence: u64) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 

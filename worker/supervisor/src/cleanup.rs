@@ -12,7 +12,7 @@ use crate::limits::{
     DRAIN_BYTES_MAX, KILL_POLL_INTERVAL_US, KILL_TIMEOUT_US, SURVIVOR_POLL_INTERVAL_US,
 };
 use crate::procfs::{self, ProcessStat};
-use crate::protocol::{ExitCause, ProcessExit, Stream};
+use crate::protocol::{ExitCause, ProcessExit, Stream, Usage};
 use crate::task::{LeaderExit, Process};
 
 impl Supervisor {
@@ -108,19 +108,27 @@ impl Supervisor {
         }
         // A status is missing only if another thread reaped the process, and none does.
         let exit = reap(&process.pidfd, process.fork.as_ref());
-        let exit = exit.unwrap_or(ProcessExit::Signal(0));
+        let exit = exit.unwrap_or((ProcessExit::Signal(0), Usage::default()));
         // Released first, so that the next task can start while the exit is reported.
         self.spawners.release(task.cpu_millis);
         self.finish(slot, exit, leader_exit.at, now);
     }
 
     /// Removes a task whose processes are all gone, and reports its exit.
-    pub(crate) fn finish(&mut self, slot: u32, exit: ProcessExit, at_us: u64, now: u64) {
+    pub(crate) fn finish(
+        &mut self,
+        slot: u32,
+        (exit, usage): (ProcessExit, Usage),
+        at_us: u64,
+        now: u64,
+    ) {
         let Some(task) = self.tasks.remove(slot) else { return };
         let Some(mut process) = task.process else { return };
         let died_while_idle = process.cause() == ExitCause::Natural
             && process.resident.as_ref().is_some_and(|resident| resident.has_unread());
         if !task.is_idle {
+            process.meter.observe(usage);
+            process.cgroup_breach().into_iter().for_each(|cause| process.blame(cause));
             let flush_by = self.flush_by(now);
             process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
             let end = if died_while_idle {
@@ -135,8 +143,8 @@ impl Supervisor {
         }
     }
 
-    /// Processes that outlive the task's main process: members of its group, and those that left
-    /// the group (setsid) but carry its fence, with all their descendants.
+    /// Processes that outlive the task's main process: members of its group or its cgroup, and
+    /// those that left the group (setsid) but carry its fence, with all their descendants.
     fn survivors(&mut self, slot: u32) -> Vec<ProcessStat> {
         let roots = self.orphan_roots();
         if roots.is_empty() {
@@ -144,14 +152,17 @@ impl Supervisor {
         }
         let Some(task) = self.tasks.get_mut(slot) else { return Vec::new() };
         let fence = task.marked_fence();
-        let Some(group) = task.process.as_ref().map(pid_of) else { return Vec::new() };
+        let Some(process) = &task.process else { return Vec::new() };
+        let (group, in_cgroup) = (pid_of(process), process.cgroup_members());
         let mut survivors = Vec::new();
         for root in roots {
             let owns_tree = self.fence_of(root) == Some(fence);
             let members = procfs::tree(root).into_iter().filter_map(procfs::stat);
             survivors.extend(members.filter(|stat| {
-                let is_member =
-                    owns_tree || stat.group == group || self.fence_of(stat.pid) == Some(fence);
+                let is_member = owns_tree
+                    || stat.group == group
+                    || in_cgroup.contains(&stat.pid)
+                    || self.fence_of(stat.pid) == Some(fence);
                 is_member && !stat.zombie
             }));
         }
@@ -181,7 +192,7 @@ impl Supervisor {
         }
     }
 
-    fn orphan_roots(&mut self) -> Vec<u32> {
+    pub(crate) fn orphan_roots(&mut self) -> Vec<u32> {
         // Lazy, because there are usually no orphans.
         let leaders = LazyCell::new(|| {
             let processes = self.tasks.iter().filter_map(|task| task.process.as_ref());

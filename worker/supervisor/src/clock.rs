@@ -1,4 +1,4 @@
-//! The supervisor's two clocks: time since boot, used for all decisions, and wall time.
+//! The supervisor's clocks: time since boot, used for all decisions, wall time and CPU time.
 
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
@@ -10,6 +10,11 @@ pub fn boot_us() -> u64 {
 /// Microseconds since 1970.
 pub fn wall_us() -> i64 {
     micros(clock_gettime(ClockId::Realtime))
+}
+
+/// The CPU time of this thread, in microseconds.
+pub fn thread_cpu_us() -> u64 {
+    u64::try_from(micros(clock_gettime(ClockId::ThreadCPUTime))).unwrap_or(0)
 }
 
 fn micros(time: Timespec) -> i64 {

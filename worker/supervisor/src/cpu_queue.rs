@@ -127,6 +127,7 @@ mod tests {
                 fork_key: None,
                 resident: None,
                 awaits_released: false,
+                cgroup: None,
                 lock: None,
             });
         }

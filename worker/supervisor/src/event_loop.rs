@@ -9,6 +9,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::event::{EventfdFlags, Timespec};
 use rustix::io::Errno;
 
+use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
 use crate::environment::Environments;
 use crate::fences::FenceSet as StartedFences;
@@ -27,6 +28,7 @@ use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, SpawnPool};
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
+use crate::watchdog::Watchdog;
 use crate::{clock, shutdown};
 
 /// Epoll tokens of files that belong to no task.
@@ -90,6 +92,8 @@ pub struct Supervisor {
     pub(crate) spawners: SpawnPool,
     pub(crate) outgoing: Outgoing,
     pub(crate) orphans: Orphans,
+    pub(crate) cgroups: Option<Arc<CgroupParents>>,
+    pub(crate) watchdog: Watchdog,
     polling: PollState,
 }
 
@@ -155,6 +159,8 @@ impl Supervisor {
             spawners: SpawnPool::start(epoll.clone(), waker.clone())?,
             outgoing: Outgoing::default(),
             orphans: Orphans::current(),
+            cgroups: None,
+            watchdog: Watchdog::start(waker.clone())?,
             polling: PollState {
                 epoll,
                 waker,
@@ -224,6 +230,7 @@ impl Supervisor {
             self.start_resident_tasks(now);
             self.stop_overdue(now);
             self.sweep_orphans_if_due(now);
+            self.watch_usage(now);
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
             }
@@ -258,7 +265,8 @@ impl Supervisor {
         let exclusive = self.tasks.has_exclusive().then(|| self.spawners.deadline()).flatten();
         let deadline = exclusive.filter(|at| *at > now);
         let next = [finished, orphans, readable, self.tasks.next_timer(), self.outgoing.due()];
-        let next = next.into_iter().chain([deadline, self.reconnect_deadline]);
+        let samples = self.watchdog.next_round().filter(|_| !self.tasks.is_empty());
+        let next = next.into_iter().chain([deadline, samples, self.reconnect_deadline]);
         let wait = next.flatten().min()?.saturating_sub(now).min(POLL_TIMEOUT_MAX_US);
         Some(Timespec {
             tv_sec: (wait / 1_000_000) as i64,

@@ -2,8 +2,8 @@
 //!
 //! A fork server is started like a task, and speaks the socket protocol described in
 //! `sdk/python/src/dagmar/runtime/forkserver/server.py`. The server forks a task, but this supervisor
-//! releases and monitors it. Only the exit status comes from the server, or from the kernel if the
-//! server is gone.
+//! releases and monitors it. Only the exit status and the usage come from the server, or from the
+//! kernel if the server is gone.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{CStr, CString};
@@ -22,15 +22,16 @@ use rustix::net::{
 };
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 
+use crate::cgroup::Cgroup;
 use crate::environment::{Environment, FENCE_VARIABLE};
 use crate::limits::{
     COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_TIMEOUT_US, FORK_SERVERS_MAX, IMPORT_WAIT_US,
 };
 use crate::packed::PackedStrings;
-use crate::protocol::ProcessExit;
+use crate::protocol::{ProcessExit, Usage};
 use crate::spawn::Job;
 use crate::sync::lock;
-use crate::{clock, task};
+use crate::{clock, sys};
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
 const FENCE_PLACEHOLDER: &[u8] = b"00000000000000000000";
@@ -209,6 +210,7 @@ impl ForkServers {
         directory: &CStr,
         files: &[BorrowedFd<'_>],
         server: Arc<ForkServer>,
+        cgroup: Option<&Cgroup>,
     ) -> Option<Fork> {
         let forked = server.fork(job, directory, files).and_then(|(pid, channel)| {
             let fork = Fork { pid, server: server.clone(), forks: self.forks.clone() };
@@ -217,6 +219,8 @@ impl ForkServers {
                 // The fork is never released, so it exits without running the task.
                 return Err(Errno::CHILD);
             }
+            // A fork that cannot be moved is left to the watchdog.
+            let _ = cgroup.map(|cgroup| cgroup.add(pid));
             send(&channel, &[1], SendFlags::NOSIGNAL).map(|_| fork)
         });
         if forked.is_err() {
@@ -334,13 +338,17 @@ impl ForkServer {
         poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&now)) != Ok(0)
     }
 
-    /// The exit status of a fork. The server reaps it after responding.
-    fn exit_status(&self, pid: Pid) -> Result<ProcessExit, Errno> {
+    /// The exit status of a fork. The server reaps it after sending that, and then knows its usage.
+    fn exit_status(&self, pid: Pid) -> Result<(ProcessExit, Usage), Errno> {
         let _request = lock(&self.request_lock);
         let pid = pid.as_raw_nonzero().get();
         send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
         let [exited, status] = receive::<2>(&self.control)?;
-        Ok(if exited == 1 { ProcessExit::Code(status) } else { ProcessExit::Signal(status) })
+        let exit =
+            if exited == 1 { ProcessExit::Code(status) } else { ProcessExit::Signal(status) };
+        // After a missing response, later ones would be misread.
+        let usage = receive::<16>(&self.control).inspect_err(|_| self.kill());
+        Ok((exit, usage.ok().and_then(|bytes| Usage::from_ne_bytes(&bytes)).unwrap_or_default()))
     }
 
     /// Kills and reaps the process.
@@ -359,7 +367,7 @@ impl Drop for ForkServer {
 impl Fork {
     /// Waits for the exit, and lets the server reap the process. An error means that the server is
     /// gone and the process now belongs to this supervisor.
-    pub fn wait(&self) -> Result<ProcessExit, Errno> {
+    pub fn wait(&self) -> Result<(ProcessExit, Usage), Errno> {
         self.server.exit_status(self.pid).inspect_err(|_| self.server.kill())
     }
 }
@@ -371,8 +379,8 @@ impl Drop for Fork {
 }
 
 /// Reaps the main process of a task, which has ended. Afterwards its pid may be reused.
-pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<ProcessExit> {
-    fork.and_then(|fork| fork.wait().ok()).or_else(|| task::reap(pidfd))
+pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<(ProcessExit, Usage)> {
+    fork.and_then(|fork| fork.wait().ok()).or_else(|| sys::reap(pidfd))
 }
 
 fn raw_pid(pid: Pid) -> u32 {

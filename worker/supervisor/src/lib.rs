@@ -4,10 +4,11 @@
 //! socket pair, over which it speaks [`protocol`]. When the daemon's end closes, the supervisor
 //! kills every process that it started, with all descendants, and exits. If the daemon requested
 //! it, the supervisor instead keeps running and waits for another daemon on the listening socket
-//! that is its stdout. It has no async runtime and opens no files but pipes.
+//! that is its stdout. It has no async runtime.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod cgroup;
 mod cleanup;
 pub mod clock;
 mod control;
@@ -36,6 +37,7 @@ mod sys;
 mod task;
 mod task_table;
 pub mod time_limit;
+mod watchdog;
 
 use std::io;
 use std::os::fd::OwnedFd;

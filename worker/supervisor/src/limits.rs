@@ -64,6 +64,16 @@ pub const KILL_TIMEOUT_US: u64 = 5_000_000;
 /// Interval of the search for orphans while tasks run.
 pub const ORPHAN_SWEEP_INTERVAL_US: u64 = 1_000_000;
 
+/// Interval of the watchdog's samples, unless they are expensive.
+pub const SAMPLE_INTERVAL_US: u64 = 100_000;
+
+/// The watchdog pauses for this multiple of the CPU time of its last round, so that it takes 2% of
+/// one CPU however many processes there are.
+pub const SAMPLE_COST_FACTOR: u64 = 50;
+
+/// The longest such pause.
+pub const SAMPLE_INTERVAL_MAX_US: u64 = 5_000_000;
+
 /// Concurrent fork servers. Tasks that need another one start cold until one exits, which each does
 /// after a minute without tasks.
 pub const FORK_SERVERS_MAX: usize = 4;

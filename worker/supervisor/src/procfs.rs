@@ -9,6 +9,9 @@ use rustix::process::{Pid, Signal, WaitOptions};
 use crate::environment::{FENCE_VARIABLE, MARK_VARIABLE, RESIDENT_VARIABLE};
 use crate::packed::PackedView;
 
+/// The unit of times in /proc, which is the same on all architectures.
+const TICK_US: u64 = 10_000;
+
 /// One process as /proc/PID/stat shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessStat {
@@ -19,6 +22,9 @@ pub struct ProcessStat {
     /// Ticks since boot. Pid and start time identify a process uniquely.
     pub start_ticks: u64,
     pub zombie: bool,
+    pub threads: u32,
+    /// Its CPU time, with that of the children that it has waited for.
+    pub cpu_us: u64,
 }
 
 /// Reads one process; None if it does not exist.
@@ -32,8 +38,11 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
     let parent = fields.next()?.parse().ok()?;
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
-    let start_ticks = fields.nth(15)?.parse().ok()?;
-    Some(ProcessStat { pid, parent, group, session, start_ticks, zombie })
+    let times = fields.by_ref().skip(7).take(4);
+    let cpu_us = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_US;
+    let threads = fields.nth(2)?.parse().ok()?;
+    let start_ticks = fields.nth(1)?.parse().ok()?;
+    Some(ProcessStat { pid, parent, group, session, start_ticks, zombie, threads, cpu_us })
 }
 
 /// Whether a blocked signal is pending for a process.
@@ -169,7 +178,7 @@ fn reap(pid: u32) -> bool {
     matches!(ended, Ok(Some(_)))
 }
 
-fn children(pid: u32) -> Vec<u32> {
+pub(crate) fn children(pid: u32) -> Vec<u32> {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
     let mut pids = Vec::new();
     for thread in threads.flatten() {
@@ -218,7 +227,9 @@ mod tests {
         let info = stat(child.id()).unwrap();
         assert_eq!(info.parent, std::process::id());
         assert!(!info.zombie);
-        assert_eq!(stat(child.id()), Some(info), "its start does not change");
+        assert_eq!(info.threads, 1);
+        let start = stat(child.id()).map(|later| later.start_ticks);
+        assert_eq!(start, Some(info.start_ticks), "its start does not change");
         assert!(descendants().contains(&child.id()));
         assert!(tree(std::process::id()).contains(&child.id()));
         let marks = Marks { supervisor: Some(b"here".to_vec()), fence: Some(42) };

@@ -40,6 +40,12 @@ pub enum Request<'a> {
         base_id: Option<u32>,
         entries: PackedView<'a>,
     },
+    /// From now on, tasks with limits get cgroups. `parents` is a list of two: the directories
+    /// `pids` and `memory` of [`crate::cgroup::CgroupParents`].
+    UseCgroups {
+        version: CgroupVersion,
+        parents: PackedView<'a>,
+    },
     /// Drops an environment that no later spawn will use.
     RemoveEnvironment {
         id: u32,
@@ -140,6 +146,39 @@ pub struct Spawn<'a> {
     pub exclusive: bool,
     /// A task that needs more CPUs than there are runs alone; one that needs none is never queued.
     pub cpu_millis: u32,
+    pub limits: Limits,
+}
+
+/// The task is killed if all of its processes together exceed one of these.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// In bytes.
+    pub memory: Option<u64>,
+    /// Threads count as processes.
+    pub processes: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CgroupVersion {
+    V1,
+    V2,
+}
+
+/// What the processes of a task have used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub cpu_us: u64,
+    /// Resident memory in bytes.
+    pub peak_memory: u64,
+}
+
+impl Usage {
+    /// Reads the form in which Python processes send it: both fields, in the host's byte order.
+    pub(crate) fn from_ne_bytes(bytes: &[u8]) -> Option<Usage> {
+        let ([cpu_us, peak_memory], []) = bytes.as_chunks() else { return None };
+        let (cpu_us, peak_memory) = (u64::from_ne_bytes(*cpu_us), u64::from_ne_bytes(*peak_memory));
+        Some(Usage { cpu_us, peak_memory })
+    }
 }
 
 /// A message from the supervisor.
@@ -215,6 +254,7 @@ pub struct Exited {
     pub duration_us: u64,
     /// Bytes of both streams that were read and left out.
     pub omitted: u64,
+    pub usage: Usage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -236,6 +276,10 @@ pub enum ExitCause {
     Deadline,
     /// A resident process took too long to load.
     LoadTimeLimit,
+    /// Killed for exceeding [`Limits::memory`].
+    MemoryLimit,
+    /// Killed for exceeding [`Limits::processes`].
+    ProcessLimit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -319,6 +363,7 @@ mod kind {
     pub const RESIDENT: u8 = 15;
     pub const AWAIT_RELEASED: u8 = 16;
     pub const RELEASE_POOL: u8 = 17;
+    pub const USE_CGROUPS: u8 = 18;
     pub const WELCOME: u8 = 129;
     pub const STARTED: u8 = 130;
     pub const OUTPUT: u8 = 131;

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
+use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
 use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
-use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
+use crate::protocol::{Event, ExitCause, Limits, OnClose, Request, Spawn};
 use crate::residents::ResidentJob;
-use crate::spawn::{Job, SpawnError};
+use crate::spawn::{CgroupJob, Job, SpawnError};
 use crate::task::{StopRequest, Task};
 
 impl Supervisor {
@@ -57,6 +58,7 @@ impl Supervisor {
             Request::Hello { on_close, cpu_millis, mark } => {
                 self.hello_received = true;
                 self.on_close = on_close;
+                self.cgroups = None;
                 self.outgoing.outlives_daemon = on_close != OnClose::Kill;
                 self.spawners.resize(cpu_millis);
                 self.release_all_pools(now);
@@ -73,6 +75,9 @@ impl Supervisor {
             }
             Request::DefineEnvironment { id, base_id, entries } => {
                 self.environments.define(id, base_id, entries);
+            }
+            Request::UseCgroups { version, parents } => {
+                self.cgroups = CgroupParents::new(version, parents).map(Arc::new);
             }
             Request::RemoveEnvironment { id } => self.environments.remove(id),
             Request::Lock { fence, lock } => {
@@ -138,6 +143,8 @@ impl Supervisor {
         }
         let slot = self.tasks.insert(Task::new(spawn, masks, pool));
         let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
+        let (fence, limits) = (spawn.fence, spawn.limits);
+        let parents = self.cgroups.clone().filter(|_| limits != Limits::default());
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
@@ -151,6 +158,7 @@ impl Supervisor {
             fork_key,
             resident: pool.map(|pool| ResidentJob { pool, fence: spawn.fence }),
             awaits_released,
+            cgroup: parents.map(|parents| CgroupJob { parents, fence, limits }),
             lock: None,
         };
         let Some(lock) = lock else { return self.spawners.push(job) };

@@ -4,10 +4,11 @@
 //! of that pool. If there is none it starts like any other, and its process joins the pool. A
 //! process keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
 //!
-//! File 3 of the process is a socket. The process sends messages of two bytes: [`LOADED`] once, and
-//! [`FINISHED`] for each task. It exits at the end of the stream. A further task is a length and a
-//! list of strings: the number of arguments, the arguments (none if they are the same again), and
-//! the changes to the environment. `sdk/python/src/dagmar/runtime/resident.py` is the other side.
+//! File 3 of the process is a socket. The process sends messages of two bytes and its usage so far:
+//! [`LOADED`] once, and [`FINISHED`] for each task. It exits at the end of the stream. A further
+//! task is a length and a list of strings: the number of arguments, the arguments (none if they are
+//! the same again), and the changes to the environment.
+//! `sdk/python/src/dagmar/runtime/resident.py` is the other side.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,7 +23,7 @@ use crate::event_loop::Supervisor;
 use crate::fork_servers::socket_pair;
 use crate::limits::{DRAIN_BYTES_MAX, LAZY_FLUSH_US, RESIDENT_EXIT_GRACE_US};
 use crate::packed::{PackedStrings, PackedView};
-use crate::protocol::{Event, ExitCause, ProcessExit, Stream};
+use crate::protocol::{Event, ExitCause, ProcessExit, Stream, Usage};
 use crate::spawn::Job;
 use crate::task::Task;
 
@@ -30,23 +31,28 @@ use crate::task::Task;
 const FINISHED: u8 = 0;
 /// The import and the constructor have succeeded, and the task's own time starts.
 const LOADED: u8 = 1;
+const MESSAGE_BYTES: usize = 18;
 
 /// What a process has sent since the last read.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Messages {
     has_loaded: bool,
     exit_code: Option<u8>,
+    usage: Usage,
 }
 
 impl Messages {
     /// Reads all that one task can send.
     fn receive(socket: BorrowedFd<'_>) -> Self {
-        let (mut bytes, mut messages) = ([0; 4], Messages::default());
+        let (mut bytes, mut messages) = ([0; 2 * MESSAGE_BYTES], Messages::default());
         let received = rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT);
-        for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(2) {
-            match *message {
-                [FINISHED, code] => messages.exit_code = Some(code),
-                [LOADED, _] => messages.has_loaded = true,
+        for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(MESSAGE_BYTES) {
+            let [kind, code, usage @ ..] = message else { continue };
+            let Some(usage) = Usage::from_ne_bytes(usage) else { continue };
+            messages.usage = usage;
+            match *kind {
+                FINISHED => messages.exit_code = Some(*code),
+                LOADED => messages.has_loaded = true,
                 _ => {}
             }
         }
@@ -213,9 +219,9 @@ impl Supervisor {
     pub(crate) fn receive_from_resident(&mut self, slot: u32, now: u64) {
         let Some(task) = self.tasks.get_mut(slot) else { return };
         let Some(process) = &mut task.process else { return };
-        let is_stopped = process.cause() != ExitCause::Natural;
-        let Some(resident) = &mut process.resident else { return };
-        let Messages { has_loaded, exit_code } = Messages::receive(resident.socket());
+        let Some(resident) = &process.resident else { return };
+        let Messages { has_loaded, exit_code, usage } = Messages::receive(resident.socket());
+        process.meter.observe(usage);
         if has_loaded {
             process.time_limit.end_loading(now);
         }
@@ -225,9 +231,13 @@ impl Supervisor {
             }
             return;
         };
-        if is_stopped {
+        // Otherwise the next task would be blamed.
+        if let Some(cause) = process.cgroup_breach() {
+            process.kill_above_limit(cause);
+        }
+        if process.cause() != ExitCause::Natural {
             // Its helpers got the signal, too. The task ends with the process.
-            return resident.dismiss();
+            return task.resident_mut().into_iter().for_each(Resident::dismiss);
         }
         // All that the task wrote is in the pipes by now.
         for stream in [Stream::Stdout, Stream::Stderr] {
@@ -297,8 +307,12 @@ mod tests {
     fn messages_arrive_one_by_one_or_together() {
         let (socket, peer) = socket_pair().unwrap();
         let receive = |bytes: &[u8]| {
-            rustix::io::write(&peer, bytes).unwrap();
-            let Messages { has_loaded, exit_code } = Messages::receive(socket.as_fd());
+            let usage = [7_u64.to_ne_bytes(), 8_u64.to_ne_bytes()].concat();
+            for message in bytes.chunks(2) {
+                rustix::io::write(&peer, &[message, &usage].concat()).unwrap();
+            }
+            let Messages { has_loaded, exit_code, usage } = Messages::receive(socket.as_fd());
+            assert_eq!(usage, Usage { cpu_us: 7, peak_memory: 8 });
             (has_loaded, exit_code)
         };
         assert_eq!(receive(&[LOADED, 0]), (true, None));

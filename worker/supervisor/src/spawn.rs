@@ -14,13 +14,14 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
+use crate::cgroup::{Cgroup, CgroupParents};
 use crate::environment::Environment;
 use crate::event_loop::FORK_SERVER;
 use crate::file_limit::FileLimit;
 use crate::fork_servers::{self, Fork, ForkKey, ForkServer, ForkServers};
 use crate::guard::Guard;
 use crate::packed::{PackedStrings, PackedView};
-use crate::protocol::SpawnStage;
+use crate::protocol::{Limits, SpawnStage};
 use crate::residents::{Resident, ResidentJob};
 use crate::{clock, sys};
 
@@ -46,8 +47,16 @@ pub struct Job {
     pub resident: Option<ResidentJob>,
     /// Whether it waits until the idle processes of released pools are gone.
     pub awaits_released: bool,
+    pub cgroup: Option<CgroupJob>,
     /// The lock that the task holds.
     pub lock: Option<Arc<OwnedFd>>,
+}
+
+/// The cgroup to create for a task.
+pub struct CgroupJob {
+    pub parents: Arc<CgroupParents>,
+    pub fence: u64,
+    pub limits: Limits,
 }
 
 /// A process that has started.
@@ -63,6 +72,7 @@ pub struct Spawned {
     pub fork: Option<Fork>,
     pub resident: Option<Box<Resident>>,
     pub lock: Option<Arc<OwnedFd>>,
+    pub cgroup: Option<Cgroup>,
     pub wall_us: i64,
     pub boot_us: u64,
 }
@@ -114,11 +124,16 @@ impl SpawnContext {
         // A resident process outlives its task, so only the supervisor holds the lock.
         files.extend(job.lock.as_ref().filter(|_| resident.is_none()).map(|lock| lock.as_fd()));
         let guard = self.start_guard(job)?;
+        // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
+        let cgroup = job.cgroup.as_ref();
+        let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, it.limits).ok());
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
-        let fork = server.and_then(|server| self.fork_servers.fork(job, directory, &files, server));
+        let fork = server.and_then(|server| {
+            self.fork_servers.fork(job, directory, &files, server, cgroup.as_ref())
+        });
         let started = match &fork {
             Some(fork) => Ok(fork.pid),
-            None => self.exec(job, directory, &files),
+            None => self.exec(job, directory, &files, cgroup.as_ref()),
         };
         let pid = match started {
             Ok(pid) => pid,
@@ -145,6 +160,7 @@ impl SpawnContext {
                     fork,
                     resident,
                     lock,
+                    cgroup,
                     wall_us,
                     boot_us,
                 })
@@ -192,15 +208,25 @@ impl SpawnContext {
         Ok(server)
     }
 
-    fn exec(&self, job: &Job, directory: &CStr, files: &[BorrowedFd<'_>]) -> Result<Pid, i32> {
+    fn exec(
+        &self,
+        job: &Job,
+        directory: &CStr,
+        files: &[BorrowedFd<'_>],
+        cgroup: Option<&Cgroup>,
+    ) -> Result<Pid, i32> {
         let Some(argv0) = job.argv.view().iter().next() else { return Err(libc::ENOENT) };
         let program = find_executable(argv0, job.environment.path(), directory)?;
         let marked = job.resident.map(|resident| resident.marked(&job.additions));
         let additions = marked.as_ref().unwrap_or(&job.additions);
+        let cgroup = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {
             let environment = [job.environment.entries(), additions.view()];
             let spawn = sys::SpawnArgs { program, argv, environment, directory, files };
-            sys::spawn(&self.attributes, &spawn)
+            match &cgroup {
+                Some(cgroup) => sys::spawn_in_cgroup(cgroup, &spawn),
+                None => sys::spawn(&self.attributes, &spawn),
+            }
         };
         match start(&program, job.argv.view()) {
             // A script without a `#!` line is run by sh, as execvp does.

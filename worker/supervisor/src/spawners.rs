@@ -16,7 +16,7 @@ use crate::fork_servers::{ForkServers, reap};
 use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
-use crate::protocol::ProcessExit;
+use crate::protocol::{ProcessExit, Usage};
 use crate::residents::ResidentJob;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 use crate::sync::lock;
@@ -28,7 +28,7 @@ pub enum JobOutcome {
     /// The process has ended, its streams are closed, and it left no other process.
     Exited {
         spawned: Spawned,
-        exit: ProcessExit,
+        exit: (ProcessExit, Usage),
         at_us: u64,
     },
     SpawnFailed(SpawnError),

@@ -1,15 +1,18 @@
-//! System calls that need unsafe code: posix_spawn, signal dispositions, closing files.
+//! System calls that need unsafe code: starting and reaping, signal dispositions, closing files.
 
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::{c_char, c_int, c_short, pid_t};
-use rustix::process::Pid;
+use rustix::io::Errno;
+use rustix::pipe::PipeFlags;
+use rustix::process::{Pid, WaitOptions};
 
 use crate::packed::PackedView;
+use crate::protocol::{ProcessExit, Usage};
 
 /// Attributes of every task process: its own process group, no signal blocked and none ignored,
 /// even if this process ignores some (the Rust runtime and `nohup` do that).
@@ -91,6 +94,120 @@ pub fn spawn(attributes: &Attributes, spawn: &SpawnArgs<'_>) -> Result<Pid, i32>
         (0, None) => Err(libc::EAGAIN),
         (errno, _) => Err(errno),
     }
+}
+
+/// The open files with which a new process enters a cgroup.
+pub struct CgroupEntry {
+    /// A cgroup of version 2, in which the kernel can create the process.
+    pub directory: Option<OwnedFd>,
+    /// Otherwise the process writes `0` to each of these.
+    pub member_files: Vec<OwnedFd>,
+}
+
+/// Like [`spawn`], but the process is in a cgroup before it can start another. posix_spawn cannot
+/// do that, and moving a process afterwards also waits for an RCU grace period.
+///
+/// A process that cannot enter the cgroup starts anyway, and is left to the watchdog.
+pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
+    let (argv, environment) = (pointers(&[spawn.argv]), pointers(&spawn.environment));
+    let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).and_then(|(read, write)| {
+        // Above the files of the new process, which would replace it.
+        Ok((read, rustix::io::fcntl_dupfd_cloexec(write, spawn.files.len() as c_int)?))
+    });
+    let (errors, errors_end) = pipe.map_err(Errno::raw_os_error)?;
+    let last_signal = libc::SIGRTMAX();
+    // SAFETY: the child has one thread and a copy of this memory. Until it execs or exits, it only
+    // makes system calls: it neither allocates nor takes a lock. Both lists end in a null pointer.
+    let pid = unsafe {
+        let cloned = cgroup.directory.as_ref().and_then(|directory| fork_into(directory));
+        let pid = cloned.unwrap_or_else(|| libc::fork());
+        if pid == 0 {
+            for file in cgroup.member_files.iter().filter(|_| cloned.is_none()) {
+                let _ = rustix::io::write(file, b"0");
+            }
+            if prepare_child(spawn, last_signal) {
+                libc::execve(spawn.program.as_ptr(), argv.as_ptr(), environment.as_ptr());
+            }
+            let _ = rustix::io::write(&errors_end, &last_errno().to_ne_bytes());
+            libc::_exit(127);
+        }
+        pid
+    };
+    let Some(pid) = Pid::from_raw(pid.max(0)) else { return Err(last_errno()) };
+    drop(errors_end);
+    let mut errno = [0; 4];
+    if rustix::io::retry_on_intr(|| rustix::io::read(&errors, &mut errno)) != Ok(errno.len()) {
+        return Ok(pid);
+    }
+    let _ = rustix::process::waitpid(Some(pid), WaitOptions::empty());
+    Err(i32::from_ne_bytes(errno))
+}
+
+/// Forks into a cgroup. None if that fails, as before Linux 5.7 and under Docker's seccomp filter.
+///
+/// # Safety
+///
+/// The child may only make system calls, since the C library does not know of it.
+unsafe fn fork_into(cgroup: &OwnedFd) -> Option<pid_t> {
+    const CLONE_INTO_CGROUP: u64 = 1 << 33;
+    // The fields of `struct clone_args`; these three are `flags`, `exit_signal` and `cgroup`.
+    let mut arguments = [0_u64; 11];
+    arguments[0] = CLONE_INTO_CGROUP;
+    arguments[4] = libc::SIGCHLD as u64;
+    arguments[10] = cgroup.as_raw_fd() as u64;
+    // SAFETY: the kernel reads no more than the given size.
+    let pid =
+        unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of_val(&arguments)) };
+    (pid >= 0).then_some(pid as pid_t)
+}
+
+/// Does in a forked child what [`Attributes`] and [`FileActions`] do. False if errno is set.
+///
+/// # Safety
+///
+/// It replaces open files, so nothing but an exec or an exit may follow.
+unsafe fn prepare_child(spawn: &SpawnArgs<'_>, last_signal: c_int) -> bool {
+    // SAFETY: the set is filled before its use, and the directory is a C string.
+    unsafe {
+        for signal in 1..=last_signal {
+            libc::signal(signal, libc::SIG_DFL);
+        }
+        let mut set = MaybeUninit::uninit();
+        libc::sigemptyset(set.as_mut_ptr());
+        libc::sigprocmask(libc::SIG_SETMASK, set.as_ptr(), std::ptr::null_mut());
+        let install = |(target, file): (c_int, &BorrowedFd<'_>)| {
+            // dup2 leaves close-on-exec set if the file has that number already.
+            libc::dup2(file.as_raw_fd(), target) >= 0 && libc::fcntl(target, libc::F_SETFD, 0) == 0
+        };
+        libc::setpgid(0, 0) == 0
+            && (0..).zip(spawn.files).all(install)
+            && libc::chdir(spawn.directory.as_ptr()) == 0
+    }
+}
+
+fn last_errno() -> i32 {
+    std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EINVAL)
+}
+
+/// Reaps a child of this process that has ended. The usage includes the processes that it has
+/// waited for. Only the system call has that argument, not its wrapper in the C library.
+pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
+    // SAFETY: zeros are valid for both structs, and the kernel writes nothing else. The fields of
+    // `info` are those of SIGCHLD, or still zero.
+    let (code, status, usage) = unsafe {
+        let (mut info, mut usage): (libc::siginfo_t, libc::rusage) = std::mem::zeroed();
+        let (id, options) = (pidfd.as_raw_fd(), libc::WEXITED | libc::WNOHANG);
+        libc::syscall(libc::SYS_waitid, libc::P_PIDFD, id, &raw mut info, options, &raw mut usage);
+        (info.si_code, info.si_status() as u8, usage)
+    };
+    let exit = match code {
+        libc::CLD_EXITED => ProcessExit::Code(status),
+        libc::CLD_KILLED | libc::CLD_DUMPED => ProcessExit::Signal(status),
+        _ => return None,
+    };
+    let micros = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
+    let cpu_us = micros(usage.ru_utime) + micros(usage.ru_stime);
+    Some((exit, Usage { cpu_us, peak_memory: (usage.ru_maxrss as u64) << 10 }))
 }
 
 /// Pointers to all strings, followed by a null pointer.

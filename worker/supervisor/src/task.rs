@@ -11,21 +11,23 @@
 //! The task of a resident process can also end while it is running. The entry then stays, *idle*,
 //! until the next task takes over its process or the process ends.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
+use rustix::process::{Pid, Signal};
 
+use crate::cgroup::Cgroup;
 use crate::clock;
 use crate::fork_servers::Fork;
 use crate::guard::Guard;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
-use crate::protocol::{ExitCause, Exited, ProcessExit, Spawn, Started};
+use crate::protocol::{ExitCause, Exited, Limits, ProcessExit, Spawn, Started};
 use crate::residents::Resident;
 use crate::spawn::Spawned;
 use crate::time_limit::TimeLimit;
+use crate::watchdog::Meter;
 
 pub struct Task {
     pub fence: u64,
@@ -34,6 +36,7 @@ pub struct Task {
     pub time_limit_us: Option<u64>,
     grace_us: u64,
     pub exclusive: bool,
+    pub limits: Limits,
     /// The pool of its resident process.
     pub pool: Option<u64>,
     /// Whether its end was reported, and only its resident process is left.
@@ -67,6 +70,8 @@ pub struct Process {
     pub resident: Option<Box<Resident>>,
     /// Held until all processes of the task have ended, or its resident process is idle.
     pub lock: Option<Arc<OwnedFd>>,
+    cgroup: Option<Cgroup>,
+    pub meter: Meter,
     started_wall_us: i64,
     started_at: u64,
     cause: ExitCause,
@@ -95,6 +100,7 @@ impl Task {
             time_limit_us: spawn.time_limit_us,
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
+            limits: spawn.limits,
             pool,
             is_idle: false,
             stop_request: None,
@@ -117,6 +123,8 @@ impl Task {
             fork: spawned.fork,
             resident: spawned.resident,
             lock: spawned.lock,
+            cgroup: spawned.cgroup,
+            meter: Meter::default(),
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,
@@ -219,6 +227,26 @@ impl Process {
         self.signal(Signal::KILL);
     }
 
+    /// Kills a task that has exceeded a limit. An earlier cause counts.
+    pub fn kill_above_limit(&mut self, cause: ExitCause) {
+        self.blame(cause);
+        self.signal(Signal::KILL);
+    }
+
+    pub fn blame(&mut self, cause: ExitCause) {
+        if self.cause == ExitCause::Natural {
+            self.cause = cause;
+        }
+    }
+
+    pub fn cgroup_breach(&self) -> Option<ExitCause> {
+        self.cgroup.as_ref()?.breach()
+    }
+
+    pub fn cgroup_members(&self) -> Vec<u32> {
+        self.cgroup.as_ref().map(Cgroup::members).unwrap_or_default()
+    }
+
     /// Signals the whole process group. The main process is reaped after the last signal, so its
     /// pid cannot have been reused.
     pub fn signal(&self, signal: Signal) {
@@ -294,19 +322,9 @@ impl Process {
         Started { fence, pid, wall_us: self.started_wall_us, boot_us: self.started_at }
     }
 
-    pub fn exited(&self, fence: u64, exit: ProcessExit, at_us: u64) -> Exited {
+    pub fn exited(&mut self, fence: u64, exit: ProcessExit, at_us: u64) -> Exited {
         let duration_us = at_us.saturating_sub(self.started_at);
-        Exited { fence, exit, cause: self.cause, duration_us, omitted: self.output.omitted() }
+        let (omitted, usage) = (self.output.omitted(), self.meter.end_task());
+        Exited { fence, exit, cause: self.cause, duration_us, omitted, usage }
     }
-}
-
-/// Reaps a child of this process.
-pub fn reap(pidfd: &OwnedFd) -> Option<ProcessExit> {
-    let id = WaitId::PidFd(pidfd.as_fd());
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-    let status = rustix::process::waitid(id, options).ok()??;
-    if let Some(code) = status.exit_status() {
-        return Some(ProcessExit::Code(code as u8));
-    }
-    status.terminating_signal().map(|signal| ProcessExit::Signal(signal as u8))
 }

@@ -13,7 +13,9 @@ use dagmar_common::graph::{ExecutionGuarantees, Task};
 use dagmar_common::lease::StartTrial;
 use dagmar_common::time::BootTime;
 use dagmar_supervisor::packed::PackedStrings;
-use dagmar_supervisor::protocol::{Event, ListedTask, OnClose, Request, RequestBatch, Spawn};
+use dagmar_supervisor::protocol::{
+    Event, Limits, ListedTask, OnClose, Request, RequestBatch, Spawn,
+};
 use dagmar_supervisor::{clock, procfs};
 use dagmar_worker::supervisor::{
     OnDisconnect, SupervisorClient, SupervisorMark, SupervisorMessage, current_exe, kill_marked,
@@ -91,6 +93,7 @@ impl Daemon {
                 output_max: 1 << 20,
                 exclusive,
                 cpu_millis: 1_000,
+                limits: Limits::default(),
             }),
         ]);
     }

@@ -15,6 +15,7 @@ use crate::record::artifacts::ArtifactLister;
 use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, SuccessMark, display};
 use crate::step_path::format_step_path;
 use crate::time::WallTime;
+use crate::usage::ResourceUsage;
 use crate::value::Value;
 
 /// Writes the step up to its field `branches`, which stays open.
@@ -182,6 +183,11 @@ fn write_attempt<W: Write>(
     }
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
+    json.key("usage")?;
+    match &attempt.usage {
+        Some(usage) => write_usage(json, usage)?,
+        None => json.raw("null")?,
+    }
     json.key("log")?;
     // The range of a truncated log is unknown.
     match attempt.log.filter(|range| !range.is_truncated()) {
@@ -200,6 +206,18 @@ fn write_attempt<W: Write>(
         json.field("recorded_index", attempt.record_index)?;
     } else {
         json.field("recorded_index", "null")?;
+    }
+    json.end_object()
+}
+
+fn write_usage<W: Write>(json: &mut JsonWriter<W>, usage: &ResourceUsage) -> io::Result<()> {
+    json.begin_object()?;
+    json.field("cpu_seconds", usage.cpu_time.0 as f64 / 1e6)?;
+    json.field("peak_memory_bytes", usage.peak_memory)?;
+    json.field("requested_cpus", f64::from(usage.requested_cpu_millis) / 1e3)?;
+    match usage.requested_memory {
+        0 => json.field("requested_memory_bytes", "null")?,
+        bytes => json.field("requested_memory_bytes", bytes)?,
     }
     json.end_object()
 }

@@ -97,10 +97,17 @@ fn magnus_keys_come_first_and_in_their_order() {
     assert_eq!(
         keys(attempt),
         "attempt_number start_time end_time duration status message parameters code_snapshot \
-         code_identity worker last_lines log granted_index recorded_index"
+         code_identity worker last_lines usage log granted_index recorded_index"
     );
     assert_eq!(attempt["status"], "FAIL");
     assert_eq!(attempt["message"], "exit 1");
+    let usage = serde_json::json!({
+        "cpu_seconds": 0.0042,
+        "peak_memory_bytes": 31_000_000,
+        "requested_cpus": 0.5,
+        "requested_memory_bytes": null,
+    });
+    assert_eq!(attempt["usage"], usage);
     assert_eq!(attempt["duration"], "0:00:00.009299");
     assert_eq!(attempt["parameters"], serde_json::json!({"items": [1, 2], "n": 4, "x": 1}));
     assert_eq!(step["attempts"][1]["attempt_number"], 2);

@@ -94,6 +94,7 @@ pub fn outcome(fence: Fence, duration_us: u64) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: Default::default(),
+        usage: None,
     }
 }
 

@@ -7,6 +7,7 @@ use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::LeaseState;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::Enforcement;
 
 use crate::command::WorkerHello;
 use crate::effect::{ApplyOutput, Effect, Reply};
@@ -68,6 +69,7 @@ impl State {
         row.name = hello.name.into();
         row.labels = hello.labels.into();
         row.binary_version = hello.binary_version.into();
+        row.enforcement = hello.enforcement;
         row.protocol_version = hello.protocol_version;
         let previous = row.terminates_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
@@ -138,6 +140,7 @@ impl State {
             is_draining: false,
             unhealthy_reason: None,
             binary_version: Arc::default(),
+            enforcement: Enforcement::None,
             protocol_version: 0,
             resources: Arc::default(),
             used_resources: BTreeMap::new(),

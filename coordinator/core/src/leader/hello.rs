@@ -203,6 +203,7 @@ fn hello_command(hello: &Hello) -> Command {
         cpu_millis: hello.cpu_millis,
         labels: hello.labels,
         binary_version: hello.binary_version,
+        enforcement: hello.enforcement,
         protocol_version: hello.protocol_version,
         resources: hello.resources,
         held: hello.held,

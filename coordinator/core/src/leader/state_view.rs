@@ -84,6 +84,7 @@ impl StateView for State {
                 && worker.cpu_millis == hello.cpu_millis
                 && worker.labels == hello.labels
                 && worker.binary_version == hello.binary_version
+                && worker.enforcement == hello.enforcement
                 && worker.protocol_version == hello.protocol_version
                 && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
                 && worker.unhealthy_reason == hello.unhealthy_reason.as_deref()

@@ -257,6 +257,7 @@ fn outcome(fence: u64) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 

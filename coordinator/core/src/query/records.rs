@@ -483,6 +483,7 @@ impl RunRow {
             // Only the fence: the location of the output is known once the attempt has ended.
             log: Some(LogRange { fence: Fence(node.fence), ..LogRange::default() }),
             last_lines: Arc::default(),
+            usage: None,
             parameters,
             grant_index: LogIndex(lease.granted_at),
             record_index: LogIndex::default(),
@@ -509,6 +510,7 @@ fn attempt_record(
             .details
             .as_ref()
             .map_or_else(Arc::default, |details| details.last_lines.clone()),
+        usage: trial.usage.as_deref().copied(),
         parameters,
         grant_index: LogIndex(trial.granted_at),
         record_index: LogIndex(trial.recorded_at),

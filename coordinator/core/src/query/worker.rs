@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
+use dagmar_common::usage::Enforcement;
 
 use crate::state::State;
 use crate::state::node::NodeFlags;
@@ -23,6 +24,7 @@ pub struct WorkerView<'a> {
     pub leases: u32,
     pub labels: &'a [(String, String)],
     pub binary_version: &'a str,
+    pub enforcement: Enforcement,
     pub protocol_version: u32,
     pub resources: &'a [(String, u64)],
     /// The amounts of them that are in use.
@@ -74,6 +76,7 @@ impl State {
             leases: row.leases,
             labels: &row.labels,
             binary_version: &row.binary_version,
+            enforcement: row.enforcement,
             protocol_version: row.protocol_version,
             resources: &row.resources,
             used_resources: &row.used_resources,

@@ -164,6 +164,7 @@ impl RunTurn<'_> {
                 log: Some(LogRange { fence, ..LogRange::default() }),
                 last_lines: Arc::default(),
             })),
+            usage: None,
         };
         let (last, mut previous, mut count) = (node.last_trial, 0, 0);
         let mut index = last;

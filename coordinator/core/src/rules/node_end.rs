@@ -107,6 +107,7 @@ impl RunTurn<'_> {
                 self.publish_files(row, outputs);
             }
         }
+        let usage = outcome.usage.map(Box::new);
         let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
         let details = (!is_empty).then(|| {
             let Outcome { outputs, log, last_lines, .. } = outcome;
@@ -124,6 +125,7 @@ impl RunTurn<'_> {
             recorded_at: self.entry.index.0,
             view,
             details,
+            usage,
         };
         self.add_trial(row, trial);
         match ending {

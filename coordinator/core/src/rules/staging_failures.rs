@@ -71,6 +71,7 @@ impl RunTurn<'_> {
             recorded_at: self.entry.index.0,
             view: self.run.attempt_view(lease.node),
             details: Some(Arc::new(details)),
+            usage: None,
         };
         self.add_trial(lease.node, trial);
         self.count_failure(lease.node);

@@ -7,6 +7,7 @@ use dagmar_common::lease::{ExitReason, LogRange, OutputValue};
 use dagmar_common::record::AttemptStatus;
 use dagmar_common::scope::ValueView;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::ResourceUsage;
 
 use super::cow_table::Freeze;
 
@@ -26,6 +27,8 @@ pub(crate) struct TrialRow {
     pub view: ValueView,
     /// Details that few trials have.
     pub details: Option<Arc<TrialDetails>>,
+    /// Not among the details, which equal trials share.
+    pub usage: Option<Box<ResourceUsage>>,
 }
 
 #[derive(Debug, PartialEq)]

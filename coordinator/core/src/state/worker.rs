@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{LIFETIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::time::{LogTime, Span};
+use dagmar_common::usage::Enforcement;
 
 use super::lease::Leases;
 use crate::placement::SchedulingClass;
@@ -50,6 +51,7 @@ pub(crate) struct WorkerRow {
     /// Why the worker gets no new leases, according to its latest hello.
     pub unhealthy_reason: Option<Arc<str>>,
     pub binary_version: Arc<str>,
+    pub enforcement: Enforcement,
     pub protocol_version: u32,
     /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,

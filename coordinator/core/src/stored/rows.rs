@@ -7,6 +7,7 @@ use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
 use dagmar_common::pool::PoolId;
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
+use dagmar_common::usage::{Enforcement, ResourceUsage};
 
 use super::basic_types::{encoded, fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
@@ -34,6 +35,7 @@ use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
+numbered!(Enforcement { None = 0, Watchdog = 1, CgroupV1 = 2, CgroupV2 = 3 });
 numbered!(NodeStatus {
     Waiting = 0,
     Ready = 1,
@@ -131,7 +133,9 @@ fields!(TrialRow {
     recorded_at,
     view,
     details,
+    usage,
 });
+fields!(ResourceUsage { cpu_time, peak_memory, requested_cpu_millis, requested_memory });
 fields!(OutputValue { key, value, source });
 fields!(LogRange { fence, segment, offset, length, dropped_bytes });
 fields!(GroupRow {
@@ -267,6 +271,7 @@ fields!(WorkerRow {
     reserved_for,
     is_draining,
     binary_version,
+    enforcement,
     protocol_version,
     resources,
     unhealthy_reason;
@@ -406,6 +411,8 @@ impl Pack for ExitReason {
             ExitReason::NotStarted(errno) => (3, errno),
             ExitReason::InvalidOutput => (4, 0),
             ExitReason::OutOfMemory => (5, 0),
+            ExitReason::ProcessLimit => (6, 0),
+            ExitReason::OutOfDisk => (7, 0),
         };
         (kind, number).pack(writer);
     }
@@ -419,6 +426,8 @@ impl Pack for ExitReason {
             3 => ExitReason::NotStarted(number),
             4 => ExitReason::InvalidOutput,
             5 => ExitReason::OutOfMemory,
+            6 => ExitReason::ProcessLimit,
+            7 => ExitReason::OutOfDisk,
             _ => return Err(RestoreError::Malformed("an unknown exit reason")),
         })
     }

@@ -18,6 +18,7 @@ use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_common::usage::{Enforcement, ResourceUsage};
 use dagmar_common::value::Value;
 
 use super::*;
@@ -45,6 +46,7 @@ fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 
@@ -212,6 +214,7 @@ fn worker_commands() -> Vec<Command> {
         lost_after: Some(Span(60)),
         unhealthy_reason: Some("its disk is full".to_owned()),
         binary_version: "0.1.0".into(),
+        enforcement: Enforcement::CgroupV2,
         protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
         enforces_pools: false,
@@ -241,6 +244,12 @@ fn outcomes() -> Vec<Outcome> {
     full.log =
         Some(LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 });
     full.last_lines = "oh".into();
+    full.usage = Some(ResourceUsage {
+        cpu_time: Span(1),
+        peak_memory: 2,
+        requested_cpu_millis: 3,
+        requested_memory: 4,
+    });
     let results = [
         TrialStatus::Succeeded,
         TrialStatus::Cancelled,
@@ -249,6 +258,8 @@ fn outcomes() -> Vec<Outcome> {
         TrialStatus::Failed(ExitReason::TimeLimit),
         TrialStatus::Failed(ExitReason::InvalidOutput),
         TrialStatus::Failed(ExitReason::OutOfMemory),
+        TrialStatus::Failed(ExitReason::ProcessLimit),
+        TrialStatus::Failed(ExitReason::OutOfDisk),
     ];
     (100..).zip(results).map(|(f, e)| outcome(f, e)).chain([full]).collect()
 }

@@ -508,6 +508,7 @@ pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> O
         outputs: outputs.iter().map(output).collect(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 

@@ -41,6 +41,12 @@ fn node(reason: ExitReason) -> NodeRecord {
         worker: "here".into(),
         log: Some(LogRange { fence: Fence(9), segment: 1, offset: 2, length: 3, dropped_bytes: 4 }),
         last_lines: "no".into(),
+        usage: Some(dagmar_common::usage::ResourceUsage {
+            cpu_time: Span(1),
+            peak_memory: 2,
+            requested_cpu_millis: 3,
+            requested_memory: 4,
+        }),
         parameters: vec![("x".into(), Value::text("1"))],
         grant_index: LogIndex(4),
         record_index: LogIndex(5),
@@ -70,6 +76,8 @@ fn records_and_run_logs_round_trip() {
         ExitReason::NotStarted(-2),
         ExitReason::InvalidOutput,
         ExitReason::OutOfMemory,
+        ExitReason::ProcessLimit,
+        ExitReason::OutOfDisk,
     ];
     for reason in reasons {
         let entries = [

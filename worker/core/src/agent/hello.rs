@@ -4,6 +4,7 @@ use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_common::lease::Hello;
 use dagmar_common::limits::UNHEALTHY_DURATION_MIN;
 use dagmar_common::time::Span;
+use dagmar_common::usage::Enforcement;
 
 use super::Agent;
 use crate::io::{AgentOutput, DisconnectReason};
@@ -19,6 +20,7 @@ pub struct WorkerIdentity {
     pub labels: Vec<(String, String)>,
     /// The version of the worker binary, for display.
     pub binary_version: String,
+    pub enforcement: Enforcement,
     /// The version of the lease messages that it speaks.
     pub protocol_version: u32,
     /// Resources besides CPUs, as `memory` in bytes; sorted by name.
@@ -42,6 +44,7 @@ impl Agent {
             cpu_millis: identity.cpu_millis,
             labels: identity.labels,
             binary_version: identity.binary_version,
+            enforcement: identity.enforcement,
             protocol_version: identity.protocol_version,
             resources: identity.resources,
             lost_after: identity.lost_after,

@@ -39,6 +39,7 @@ impl Agent {
                 outputs: Vec::new(),
                 log: None,
                 last_lines: self.no_lines.clone(),
+                usage: None,
             }),
             LeasePhase::Gone { started } => {
                 self.outbox.returned.push(ReturnedLease::new(fence, *started));

@@ -126,7 +126,7 @@ fn adopt(
         pending_requests: RequestBatch::default(),
         supervisor_lost: false,
     };
-    let shared = Shared::new(trials, logs);
+    let shared = Shared::new(trials, logs, config.limits.clone());
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
     // The second list arrives after all unacknowledged exits.
     hello.push(&Request::List);
@@ -183,6 +183,7 @@ pub(in crate::executor) fn restore_running(
         program: start.map(|start| program_of(&start.task)).unwrap_or_default(),
         fork_step: None,
         started_at: None,
+        disk_fault: None,
         task_and_dir: start
             .map(|start| (start.task.clone(), task_directory(&start.task, base)))
             .unwrap_or_default(),

@@ -10,9 +10,9 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
-use crate::executor::exit_recovery;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::residents::Residents;
+use crate::executor::{StepLimits, exit_recovery};
 use crate::resources::{self, VISIBLE_GPUS};
 use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, current_exe};
@@ -42,6 +42,8 @@ pub struct ExecutorConfig {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: GpuOffer,
+    /// None: tasks are measured, but not limited.
+    pub limits: Option<StepLimits>,
     /// Where the Python SDK is installed for all runs of a user. None: in `root`.
     pub shared_python: Option<PathBuf>,
     /// Gives trials their scratch directories and their data. None: they have neither.
@@ -74,6 +76,7 @@ impl ExecutorConfig {
             grace: TERMINATION_GRACE_PERIOD,
             on_disconnect,
             mutexes: None,
+            limits: None,
             shared_python: None,
             read_large_value: large_value::no_catalog(),
             secret_caches: Arc::default(),

@@ -27,7 +27,7 @@ use dagmar_tracer::Observed;
 use serde_json::{Value as Json, json};
 
 use super::memo::{Fresh, RunMemo, StepMemo};
-use crate::container::local_image_digests;
+use crate::container::local_image_id;
 use crate::stages::Attempt;
 use crate::stages::catalog_get::parse_pattern;
 use crate::stages::workspaces::Workspaces;
@@ -328,7 +328,7 @@ impl<'a> Trial<'a> {
         let used = outputs.iter().find(|it| it.key == key).map(|it| it.value.unquoted());
         let pinned = environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         used.or_else(|| pinned.map(|(_, digest)| digest.clone()))
-            .or_else(|| local_image_digests(name).into_iter().next())
+            .or_else(|| local_image_id(name, self.project))
     }
 
     /// The declared type of each returned value, which decides how its text is read. Only a result

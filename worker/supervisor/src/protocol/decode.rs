@@ -1,8 +1,9 @@
 //! Decoding of messages. Arbitrary bytes yield a message or an error, never a panic.
 
 use super::{
-    Event, ExitCause, Exited, ListedTask, MalformedFrame, OnClose, OutputHeader, ProcessExit,
-    Request, Spawn, SpawnStage, Started, Stream, VERSION, VERSION_MIN, kind,
+    CgroupVersion, Event, ExitCause, Exited, Limits, ListedTask, MalformedFrame, OnClose,
+    OutputHeader, ProcessExit, Request, Spawn, SpawnStage, Started, Stream, Usage, VERSION,
+    VERSION_MIN, kind,
 };
 use crate::packed::PackedView;
 
@@ -13,6 +14,7 @@ impl<'a> Request<'a> {
             kind::HELLO => read_hello(&mut fields),
             kind::DEFINE_ENVIRONMENT => read_environment(&mut fields),
             kind::REMOVE_ENVIRONMENT => fields.u32().map(|id| Request::RemoveEnvironment { id }),
+            kind::USE_CGROUPS => read_cgroups(&mut fields),
             kind::LOCK => read_lock(&mut fields),
             kind::SECRETS => read_secrets(&mut fields),
             kind::FORK => read_fork(&mut fields),
@@ -83,6 +85,16 @@ fn read_environment<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     Some(Request::DefineEnvironment { id, base_id, entries })
 }
 
+fn read_cgroups<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
+    let version = match fields.u8()? {
+        1 => CgroupVersion::V1,
+        2 => CgroupVersion::V2,
+        _ => return None,
+    };
+    let parents = PackedView::from_bytes(fields.rest())?;
+    (parents.iter().count() == 2).then_some(Request::UseCgroups { version, parents })
+}
+
 fn read_lock<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     let fence = fields.u64()?;
     let lock = PackedView::from_bytes(fields.rest())?;
@@ -113,6 +125,8 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
     let output_max = fields.u64()?;
     let exclusive = fields.flag()?;
     let cpu_millis = fields.u32()?;
+    let memory = fields.option()?;
+    let processes = fields.option()?.map(u32::try_from).transpose().ok()?;
     let directory = fields.strings()?;
     let argv = fields.strings()?;
     let additions = fields.strings()?;
@@ -128,6 +142,7 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
         output_max,
         exclusive,
         cpu_millis,
+        limits: Limits { memory, processes },
     })
 }
 
@@ -165,7 +180,9 @@ fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
         _ => return None,
     };
     let cause = fields.cause()?;
-    Some(Exited { fence, exit, cause, duration_us: fields.u64()?, omitted: fields.u64()? })
+    let (duration_us, omitted) = (fields.u64()?, fields.u64()?);
+    let usage = Usage { cpu_us: fields.u64()?, peak_memory: fields.u64()? };
+    Some(Exited { fence, exit, cause, duration_us, omitted, usage })
 }
 
 fn read_spawn_failed<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
@@ -236,6 +253,8 @@ impl<'a> Fields<'a> {
             4 => ExitCause::Shutdown,
             5 => ExitCause::Deadline,
             6 => ExitCause::LoadTimeLimit,
+            7 => ExitCause::MemoryLimit,
+            8 => ExitCause::ProcessLimit,
             _ => return None,
         })
     }

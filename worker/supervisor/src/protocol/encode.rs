@@ -1,8 +1,8 @@
 //! Encoding of messages into batches of frames.
 
 use super::{
-    Event, ExitCause, Exited, ListedTask, OnClose, ProcessExit, Request, Spawn, SpawnStage,
-    Started, Stream, VERSION, kind,
+    CgroupVersion, Event, ExitCause, Exited, ListedTask, OnClose, ProcessExit, Request, Spawn,
+    SpawnStage, Started, Stream, VERSION, kind,
 };
 use crate::packed::PackedView;
 
@@ -35,6 +35,15 @@ impl RequestBatch {
                     out.extend(id.to_le_bytes());
                     put_option(out, base_id.map(u64::from));
                     out.extend_from_slice(entries.bytes());
+                });
+            }
+            Request::UseCgroups { version, parents } => {
+                put_frame(&mut self.0, kind::USE_CGROUPS, |out| {
+                    out.push(match version {
+                        CgroupVersion::V1 => 1,
+                        CgroupVersion::V2 => 2,
+                    });
+                    out.extend_from_slice(parents.bytes());
                 });
             }
             Request::RemoveEnvironment { id } => {
@@ -218,6 +227,8 @@ fn put_spawn(out: &mut Vec<u8>, spawn: &Spawn<'_>) {
     out.extend(spawn.output_max.to_le_bytes());
     out.push(u8::from(spawn.exclusive));
     out.extend(spawn.cpu_millis.to_le_bytes());
+    put_option(out, spawn.limits.memory);
+    put_option(out, spawn.limits.processes.map(u64::from));
     for strings in [spawn.directory, spawn.argv, spawn.additions] {
         put_strings(out, strings);
     }
@@ -247,6 +258,8 @@ fn put_exited(out: &mut Vec<u8>, exited: &Exited) {
         out.push(cause_code(exited.cause));
         out.extend(exited.duration_us.to_le_bytes());
         out.extend(exited.omitted.to_le_bytes());
+        out.extend(exited.usage.cpu_us.to_le_bytes());
+        out.extend(exited.usage.peak_memory.to_le_bytes());
     });
 }
 
@@ -271,5 +284,7 @@ fn cause_code(cause: ExitCause) -> u8 {
         ExitCause::Shutdown => 4,
         ExitCause::Deadline => 5,
         ExitCause::LoadTimeLimit => 6,
+        ExitCause::MemoryLimit => 7,
+        ExitCause::ProcessLimit => 8,
     }
 }

@@ -26,6 +26,7 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         output_max: 64 << 20,
         exclusive: false,
         cpu_millis: 250,
+        limits: Limits { memory: Some(1 << 40), processes: Some(u32::MAX) },
     };
     check(&[
         Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" },
@@ -41,6 +42,8 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         Request::Secrets { fence: 7, values: lock.view() },
         Request::Fork { fence: 7, environment: 3, changes: entries.view(), argv: argv.view() },
         Request::Spawn(Spawn { time_limit_us: None, exclusive: true, ..spawn }),
+        Request::Spawn(Spawn { limits: Limits::default(), ..spawn }),
+        Request::UseCgroups { version: CgroupVersion::V2, parents: lock.view() },
         Request::Acknowledge { fence: 7 },
         Request::Deadline { at_us: 8 },
         Request::Stop { fence: 7, grace_us: 1 },
@@ -67,6 +70,7 @@ fn events() -> Vec<Event<'static>> {
         cause: ExitCause::Natural,
         duration_us: 12,
         omitted: 1 << 40,
+        usage: Usage { cpu_us: 3, peak_memory: 1 << 41 },
     };
     vec![
         Event::Welcome { pid: 77 },
@@ -85,6 +89,8 @@ fn events() -> Vec<Event<'static>> {
         Event::Rejected { fence: 9, started: true },
         Event::Exited(Exited { cause: ExitCause::Deadline, ..exited }),
         Event::Exited(Exited { cause: ExitCause::LoadTimeLimit, ..exited }),
+        Event::Exited(Exited { cause: ExitCause::MemoryLimit, ..exited }),
+        Event::Exited(Exited { cause: ExitCause::ProcessLimit, ..exited }),
         Event::SpawnFailed { fence: 9, stage: SpawnStage::Guard, errno: 2 },
         Event::TaskList(vec![
             ListedTask { fence: 1, started: None, cause: ExitCause::Natural },

@@ -182,7 +182,7 @@ pub const LOCAL_CONTAINER: Keys = Keys {
     ..Keys::new(
         "local-container",
         "Container executor",
-        "Runs each task in a container, with Docker or Podman.",
+        "Runs each task in a container, with Docker, Podman or Apptainer.",
     )
 };
 

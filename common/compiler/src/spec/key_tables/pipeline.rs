@@ -318,7 +318,7 @@ pub const TASK: Keys = Keys {
         key(
             "container",
             Either(&[Text, Null]),
-            "The container image in which the command runs, with Docker or Podman. `false` turns \
+            "The container image in which the command runs, with Docker, Podman or Apptainer. `false` turns \
              off the pipeline's default image.",
         )
         .guide("guides/containers"),

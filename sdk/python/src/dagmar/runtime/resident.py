@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, parameters, runner, snapshot, tracing
+from dagmar.runtime import calls, parameters, runner, snapshot, tracing, usage
 from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
@@ -34,11 +34,13 @@ def main() -> None:
     os.close(_SOCKET)
     arguments = ENVIRONMENT.get(_ARGUMENTS)
     parameters.unset_variable(_ARGUMENTS)
+    # The project may have a module of this name.
+    del sys.modules["resource"]
     runner.set_up_process(target, aliases)
     process = _Process(mode, target, socket)
     while True:
         exit_code = process.run_step(arguments, returns)
-        os.write(socket, bytes([_FINISHED, exit_code]))
+        os.write(socket, bytes([_FINISHED, exit_code]) + usage.so_far())
         process.reset(has_failed=exit_code != 0)
         if not (strings := _receive(socket)):
             break
@@ -124,7 +126,7 @@ class _Process:
         calls.load(function)
         self._is_loaded = True
         self._remember()
-        os.write(self._socket, bytes([_LOADED, 0]))
+        os.write(self._socket, bytes([_LOADED, 0]) + usage.so_far())
 
     def _remember(self) -> None:
         self._variables = dict(ENVIRONMENT)

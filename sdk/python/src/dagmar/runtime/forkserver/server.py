@@ -6,7 +6,7 @@ The supervisor is at the other end of the control socket. The protocol:
    no longer needs its initial working directory.
 2. After the imports it sends one line: empty, or the reason why it cannot fork.
 3. It then receives four-byte requests. A request with file descriptors asks for a fork. Any other
-   is the PID of a child that has exited.
+   is the PID of a child that has exited, and is answered with its exit status and its usage.
 
 The server never sees parameters or secrets: each child receives them over its own socket.
 """
@@ -22,7 +22,7 @@ import os
 import sys
 from typing import NoReturn
 
-from dagmar.runtime import preload, runner, snapshot
+from dagmar.runtime import preload, runner, snapshot, usage
 from dagmar.runtime.forkserver import child, hazards, reseed, warmup
 from dagmar.runtime.forkserver.import_guard import ImportGuard, MissingModules, WatchedPath
 
@@ -185,11 +185,11 @@ def _serve(
 
 
 def _report_exit(control: socket.socket, pid: int) -> None:
-    """Sends the exit status of a child before reaping it, so that it cannot get lost."""
+    """Reaps a child and sends its usage. Its exit status goes first, so that it is never lost."""
     status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert status is not None
     control.sendall(bytes([status.si_code == os.CLD_EXITED, status.si_status & 0xFF]))
-    os.waitpid(pid, 0)
+    control.sendall(usage.encode(os.wait4(pid, 0)[2]))
 
 
 def _shut_down(preload_file: str) -> NoReturn:

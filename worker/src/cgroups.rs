@@ -1,0 +1,226 @@
+//! Prepares the cgroups in which the supervisor creates those of steps (decision 0080).
+//!
+//! Everything is below the cgroup that the worker was started in. In version 1, the hierarchies of
+//! `pids` and `memory` each get a `dagmar-steps-UID`. In version 2, a cgroup has either processes
+//! or children with controllers, so the layout is:
+//!
+//! ```text
+//! dagmar-worker/        this daemon
+//! dagmar-steps-UID/     belongs to the task user
+//!   supervisor/         with its fork servers and guards
+//!   PID-FENCE/          a step with a memory limit
+//!   unbounded/
+//!     PID-FENCE/        a step without one
+//! ```
+
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{fs, io};
+
+use dagmar_common::usage::Enforcement;
+use dagmar_supervisor::cgroup::{self, CgroupParents};
+use dagmar_supervisor::protocol::CgroupVersion;
+
+use crate::run_as;
+use crate::trial_records::with_path;
+
+/// The first argument that makes this program [`release`] the cgroup of its service.
+pub const RELEASE_ARGUMENT: &str = "__release-cgroup";
+
+const DAEMON: &str = "dagmar-worker";
+const SUPERVISOR: &str = "supervisor";
+const UNBOUNDED: &str = "unbounded";
+/// The child of a service's cgroup in which systemd runs `ExecStopPost`.
+const SYSTEMD_CONTROL: &str = ".control";
+
+const PROCESSES: &str = "cgroup.procs";
+const SUBTREE_CONTROL: &str = "cgroup.subtree_control";
+
+#[derive(Clone, Debug)]
+pub struct Cgroups(CgroupParents);
+
+impl Cgroups {
+    /// The error says why this worker cannot use cgroups.
+    pub fn set_up() -> io::Result<Cgroups> {
+        let own = OwnCgroups::read()?;
+        let uid = run_as::current().map_or(rustix::process::geteuid().as_raw(), |user| user.uid);
+        let steps = format!("dagmar-steps-{uid}");
+        let parents = match (own.find(Some("pids")), own.find(Some("memory")), own.find(None)) {
+            (Some(pids), Some(memory), _) => {
+                let (pids, memory) = (pids.join(&steps), memory.join(&steps));
+                [&pids, &memory].into_iter().try_for_each(|parent| delegate(parent, uid))?;
+                CgroupParents { version: CgroupVersion::V1, pids, memory }
+            }
+            (_, _, Some(unified)) => set_up_unified(&unified, &steps, uid)?,
+            _ => return Err(io::Error::other("no cgroup file system is mounted")),
+        };
+        parents.remove_abandoned();
+        Ok(Cgroups(parents))
+    }
+
+    pub fn parents(&self) -> &CgroupParents {
+        &self.0
+    }
+
+    pub fn enforcement(&self) -> Enforcement {
+        match self.0.version {
+            CgroupVersion::V1 => Enforcement::CgroupV1,
+            CgroupVersion::V2 => Enforcement::CgroupV2,
+        }
+    }
+
+    /// In version 2, the task user can move processes only within its own subtree. That keeps this
+    /// daemon out of the reach of steps, but the supervisor has to be there.
+    pub fn admit_supervisor(&self, pid: u32) -> io::Result<()> {
+        match self.0.version {
+            CgroupVersion::V1 => Ok(()),
+            CgroupVersion::V2 => write(&self.0.memory.join(SUPERVISOR), PROCESSES, pid),
+        }
+    }
+}
+
+fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents> {
+    // A container's runtime may restart the worker in the cgroup that it had moved to.
+    let root = own.parent().filter(|_| own.ends_with(DAEMON)).unwrap_or(own);
+    check_usable(root)?;
+    create(&root.join(DAEMON))?;
+    write(&root.join(DAEMON), PROCESSES, std::process::id())?;
+    write(root, SUBTREE_CONTROL, "+memory +pids")?;
+    let (memory, pids) = (root.join(steps), root.join(steps).join(UNBOUNDED));
+    delegate(&memory, uid)?;
+    write(&memory, SUBTREE_CONTROL, "+memory +pids")?;
+    create(&memory.join(SUPERVISOR))?;
+    delegate(&pids, uid)?;
+    write(&pids, SUBTREE_CONTROL, "+pids")?;
+    Ok(CgroupParents { version: CgroupVersion::V2, pids, memory })
+}
+
+/// Checks that a cgroup of version 2 is this worker's to manage, before anything is changed.
+fn check_usable(cgroup: &Path) -> io::Result<()> {
+    let read = |name| fs::read_to_string(cgroup.join(name)).map_err(with_path(cgroup));
+    let refuse = |reason| Err(io::Error::other(format!("{} {reason}", cgroup.display())));
+    let has_attribute = |name| rustix::fs::getxattr(cgroup, name, &mut [0; 8]).is_ok();
+    let is_delegated = ["trusted.delegate", "user.delegate"].into_iter().any(has_attribute);
+    // Other users can write only where they may, but root could take what systemd manages.
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root && Path::new("/run/systemd/system").exists() && !is_delegated {
+        return refuse("is not delegated; run the worker in a systemd unit with `Delegate=yes`");
+    }
+    let controllers = read("cgroup.controllers")?;
+    if !["memory", "pids"].iter().all(|name| controllers.split_whitespace().any(|it| it == *name)) {
+        return refuse("lacks the `memory` or the `pids` controller");
+    }
+    // Only the root of the hierarchy has no type, and it may have both processes and children.
+    let own_pid = std::process::id().to_string();
+    if read("cgroup.type").is_ok() && read(PROCESSES)?.lines().any(|pid| pid != own_pid) {
+        return refuse("has other processes; start the worker in a cgroup of its own");
+    }
+    Ok(())
+}
+
+/// Disables the controllers below the cgroup of the systemd service whose `ExecStopPost` this is.
+///
+/// While they are enabled, the kernel refuses to start the next daemon in that cgroup. Running
+/// steps keep the cgroup alive, and from now on only the watchdog enforces their limits.
+pub fn release() -> ExitCode {
+    let own = OwnCgroups::read().ok().and_then(|own| own.find(None));
+    let own = own.filter(|own| own.ends_with(SYSTEMD_CONTROL));
+    let service = own.as_deref().and_then(Path::parent).filter(|it| it.join(DAEMON).exists());
+    let mut tree = Vec::from_iter(service.map(Path::to_owned));
+    let mut next = 0;
+    while let Some(parent) = tree.get(next) {
+        tree.extend(cgroup::children(parent));
+        next += 1;
+    }
+    // Children first. One fails if its step has just ended, so only the service's result counts.
+    let mut result = Ok(());
+    for cgroup in tree.iter().rev() {
+        result = write(cgroup, SUBTREE_CONTROL, "-memory -pids");
+    }
+    if let Err(error) = result {
+        eprintln!("dagmar: cannot release the worker's cgroup: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn create(cgroup: &Path) -> io::Result<()> {
+    match fs::create_dir(cgroup) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.map_err(with_path(cgroup)),
+    }
+}
+
+/// Creates a cgroup in which the user can create others, and move processes between them.
+fn delegate(cgroup: &Path, uid: u32) -> io::Result<()> {
+    create(cgroup)?;
+    let give = |path: &Path| chown(path, Some(uid), None).map_err(with_path(path));
+    give(cgroup).and_then(|()| give(&cgroup.join(PROCESSES)))
+}
+
+fn write(cgroup: &Path, file: &str, value: impl ToString) -> io::Result<()> {
+    let file = cgroup.join(file);
+    cgroup::write(&file, value).map_err(with_path(&file))
+}
+
+/// The files of /proc that say which cgroups this process is in, and where they are mounted.
+struct OwnCgroups {
+    memberships: String,
+    mounts: String,
+}
+
+impl OwnCgroups {
+    fn read() -> io::Result<Self> {
+        let read = |path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned());
+        Ok(OwnCgroups {
+            memberships: read("/proc/self/cgroup")?,
+            mounts: read("/proc/self/mountinfo")?,
+        })
+    }
+
+    /// The directory in the hierarchy of a version 1 controller, or in that of version 2.
+    fn find(&self, controller: Option<&str>) -> Option<PathBuf> {
+        let lists = |names: &str, name| names.split(',').any(|it| it == name);
+        let path = self.memberships.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            lists(controllers, controller.unwrap_or_default()).then_some(Path::new(path))
+        })?;
+        self.mounts.lines().find_map(|line| {
+            let (mount, file_system) = line.split_once(" - ")?;
+            let (kind, options) = (file_system.split(' ').next()?, file_system.rsplit(' ').next()?);
+            let is_hierarchy = match controller {
+                Some(controller) => kind == "cgroup" && lists(options, controller),
+                None => kind == "cgroup2",
+            };
+            // A container mounts only its own part of the hierarchy.
+            let mut fields = mount.split(' ').skip(3);
+            let (mounted_part, mount_point) = (fields.next()?, fields.next()?);
+            let within = path.strip_prefix(mounted_part).ok().filter(|_| is_hierarchy)?;
+            Some(Path::new(mount_point).components().chain(within.components()).collect())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_cgroups_are_found_on_hosts_and_in_containers() {
+        let own = OwnCgroups {
+            memberships: "5:pids:/docker/ab\n4:cpu,memory:/a.slice/b:c\n0::/a.slice\n".to_owned(),
+            mounts: "\
+                20 1 8:1 / / rw - ext4 /dev/sda1 rw,memory\n\
+                21 20 0:3 /docker/ab /cg/pids rw shared:9 - cgroup cgroup rw,pids\n\
+                22 20 0:4 /other /mnt rw - cgroup cgroup rw,cpu,memory\n\
+                23 20 0:4 / /cg/cpu,memory rw - cgroup cgroup rw,cpu,memory\n\
+                24 20 0:5 / /cg/unified rw - cgroup2 cgroup2 rw\n"
+                .to_owned(),
+        };
+        assert_eq!(own.find(Some("pids")), Some("/cg/pids".into()));
+        assert_eq!(own.find(Some("memory")), Some("/cg/cpu,memory/a.slice/b:c".into()));
+        assert_eq!(own.find(None), Some("/cg/unified/a.slice".into()));
+        assert_eq!(own.find(Some("blkio")), None);
+    }
+}

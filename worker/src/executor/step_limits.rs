@@ -1,0 +1,73 @@
+//! The limits to which a worker of a cluster holds its steps, and what it tells those above them.
+
+use std::os::unix::ffi::OsStrExt;
+
+use dagmar_common::graph::{MEMORY, Task, amount_of};
+use dagmar_common::record::display::format_bytes;
+use dagmar_common::usage::Enforcement;
+use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
+use tracing::{info, warn};
+
+use crate::cgroups::Cgroups;
+use crate::supervisor::SupervisorClient;
+
+#[derive(Clone, Debug, Default)]
+pub struct StepLimits {
+    /// None: only the supervisor's watchdog enforces the limits.
+    pub cgroups: Option<Cgroups>,
+    pub max_processes: Option<u32>,
+    /// `--min-free-space`; None: its default.
+    pub min_free_bytes: Option<u64>,
+}
+
+impl StepLimits {
+    /// Uses the best mechanism that this host offers. `max_processes` is 0 for no limit.
+    pub fn set_up(may_use_cgroups: bool, max_processes: u32, min_free_bytes: Option<u64>) -> Self {
+        let cgroups = may_use_cgroups.then(Cgroups::set_up).transpose().unwrap_or_else(|error| {
+            info!("cannot use cgroups, so a watchdog enforces the limits of steps: {error}");
+            None
+        });
+        let max_processes = Some(max_processes).filter(|limit| *limit > 0);
+        StepLimits { cgroups, max_processes, min_free_bytes }
+    }
+
+    pub fn enforcement(&self) -> Enforcement {
+        self.cgroups.as_ref().map_or(Enforcement::Watchdog, Cgroups::enforcement)
+    }
+
+    pub(super) fn for_task(&self, task: &Task) -> Limits {
+        // A plugin passes the request on to wherever the step runs.
+        let is_here = task.environment.executor.is_none();
+        let memory = amount_of(&task.placement.amounts, MEMORY);
+        Limits { memory: (is_here && memory > 0).then_some(memory), processes: self.max_processes }
+    }
+
+    /// Lets a supervisor use the cgroups. Call it before the first spawn.
+    pub(super) fn share_with(&self, supervisor: &SupervisorClient) {
+        let Some(cgroups) = &self.cgroups else { return };
+        let (parents, mut directories) = (cgroups.parents(), PackedStrings::new());
+        for directory in [&parents.pids, &parents.memory] {
+            directories.push(directory.as_os_str().as_bytes());
+        }
+        let mut batch = RequestBatch::default();
+        batch.push(&Request::UseCgroups { version: parents.version, parents: directories.view() });
+        let admitted = cgroups.admit_supervisor(supervisor.pid());
+        if let Err(error) = admitted.and_then(|()| supervisor.send_initial(&batch)) {
+            warn!("the supervisor cannot use cgroups, so its watchdog enforces limits: {error}");
+        }
+    }
+}
+
+pub(super) fn memory_message(task: &Task) -> String {
+    let limit = format_bytes(amount_of(&task.placement.amounts, MEMORY));
+    format!("dagmar: the step exceeded its memory limit of {limit}; raise `resources.memory`")
+}
+
+pub(super) fn processes_message(max_processes: Option<u32>) -> String {
+    let limit = max_processes.map_or_else(String::new, |limit| format!(" of {limit}"));
+    format!(
+        "dagmar: the step exceeded the limit{limit} on processes and threads; start fewer, or \
+         raise the worker's --max-processes"
+    )
+}

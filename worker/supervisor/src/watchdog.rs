@@ -1,0 +1,280 @@
+//! The watchdog: samples the processes of running tasks, and kills a task above its limits.
+//!
+//! The kernel reports usage only for processes that their parents have waited for, and only the
+//! memory of the largest. Samples add the rest. They also enforce the limits of a task without a
+//! cgroup. Reading /proc can take long, so a thread does it.
+
+use std::collections::HashSet;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::{fs, io};
+
+use crate::event_loop::Supervisor;
+use crate::limits::{SAMPLE_COST_FACTOR, SAMPLE_INTERVAL_MAX_US, SAMPLE_INTERVAL_US};
+use crate::protocol::{ExitCause, Limits, Usage};
+use crate::{clock, procfs};
+
+/// The usage of a task's processes. A resident process keeps it from task to task.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Meter {
+    total: Usage,
+    /// The CPU time of earlier tasks.
+    reported_cpu_us: u64,
+    was_above_memory_limit: bool,
+}
+
+impl Meter {
+    /// Adds a measurement since the start of the process. Each kind misses something, so the
+    /// highest is the closest.
+    pub fn observe(&mut self, usage: Usage) {
+        self.total.cpu_us = self.total.cpu_us.max(usage.cpu_us);
+        self.total.peak_memory = self.total.peak_memory.max(usage.peak_memory);
+    }
+
+    /// The usage of the task that has just ended.
+    pub fn end_task(&mut self) -> Usage {
+        let earlier_us = std::mem::replace(&mut self.reported_cpu_us, self.total.cpu_us);
+        Usage { cpu_us: self.total.cpu_us - earlier_us, ..self.total }
+    }
+
+    /// Adds a sample, and returns the limit that it exceeds.
+    fn judge(&mut self, sample: &Sample, limits: Limits) -> Option<ExitCause> {
+        self.observe(sample.usage);
+        if limits.processes.is_some_and(|limit| sample.threads > u64::from(limit)) {
+            return Some(ExitCause::ProcessLimit);
+        }
+        let limit = limits.memory?;
+        let is_above = sample.memory > limit;
+        // Between vfork and exec a process has its parent's memory, which then counts twice.
+        let is_certain = std::mem::replace(&mut self.was_above_memory_limit, is_above)
+            || sample.largest_memory > limit;
+        (is_above && is_certain).then_some(ExitCause::MemoryLimit)
+    }
+}
+
+/// The processes of a task at one time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    usage: Usage,
+    threads: u64,
+    /// Memory that the kernel cannot reclaim: mapped files do not count, and shared pages once.
+    memory: u64,
+    /// The same for the largest process.
+    largest_memory: u64,
+}
+
+struct Target {
+    slot: u32,
+    fence: u64,
+    /// The main process, which leads the process group.
+    leader: u32,
+    marked_fence: u64,
+    limits: Limits,
+    peak_memory: u64,
+}
+
+struct Round {
+    targets: Vec<Target>,
+    orphans: Vec<u32>,
+    mark: Vec<u8>,
+}
+
+struct Findings {
+    samples: Vec<(Target, Sample)>,
+    cost_us: u64,
+}
+
+pub struct Watchdog {
+    rounds: Sender<Round>,
+    findings: Receiver<Findings>,
+    /// None while the thread is sampling.
+    next_round: Option<u64>,
+}
+
+impl Watchdog {
+    pub fn start(waker: Arc<OwnedFd>) -> io::Result<Self> {
+        let ((rounds, requested), (found, findings)) = (channel::<Round>(), channel());
+        let serve = move || {
+            for round in requested {
+                // Without a reader, the supervisor is exiting.
+                let _ = found.send(round.run());
+                let _ = rustix::io::write(&*waker, &1_u64.to_ne_bytes());
+            }
+        };
+        std::thread::Builder::new().name("watchdog".into()).stack_size(128 << 10).spawn(serve)?;
+        Ok(Watchdog { rounds, findings, next_round: Some(0) })
+    }
+
+    pub fn next_round(&self) -> Option<u64> {
+        self.next_round
+    }
+}
+
+impl Supervisor {
+    /// Applies the samples that have arrived, and asks for the next ones when they are due.
+    pub(crate) fn watch_usage(&mut self, now: u64) {
+        if let Ok(Findings { samples, cost_us }) = self.watchdog.findings.try_recv() {
+            let interval = cost_us.saturating_mul(SAMPLE_COST_FACTOR);
+            let interval = interval.clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
+            self.watchdog.next_round = Some(now + interval);
+            samples.iter().for_each(|(target, sample)| self.apply_sample(target, sample));
+        }
+        if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
+            return;
+        }
+        let targets: Vec<Target> =
+            self.tasks.slots().into_iter().filter_map(|slot| self.target(slot)).collect();
+        if targets.is_empty() {
+            self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
+            return;
+        }
+        let (orphans, mark) = (self.orphan_roots(), self.environments.mark().to_vec());
+        self.watchdog.next_round = None;
+        // The thread ends only with this process.
+        let _ = self.watchdog.rounds.send(Round { targets, orphans, mark });
+    }
+
+    fn target(&mut self, slot: u32) -> Option<Target> {
+        let task = self.tasks.get_mut(slot)?;
+        let process = task.process.as_ref().filter(|it| it.leader_exit().is_none())?;
+        Some(Target {
+            slot,
+            fence: task.fence,
+            leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
+            marked_fence: task.marked_fence(),
+            limits: task.limits,
+            peak_memory: process.meter.total.peak_memory,
+        })
+    }
+
+    fn apply_sample(&mut self, target: &Target, sample: &Sample) {
+        let task = self.tasks.get_mut(target.slot);
+        let Some(task) = task.filter(|task| task.fence == target.fence && !task.is_idle) else {
+            return;
+        };
+        let Some(process) = &mut task.process else { return };
+        let seen = process.meter.judge(sample, task.limits);
+        if let Some(cause) = process.cgroup_breach().or(seen) {
+            process.kill_above_limit(cause);
+        }
+    }
+}
+
+impl Round {
+    fn run(self) -> Findings {
+        let started_us = clock::thread_cpu_us();
+        let owner_of = |pid: u32| {
+            let marks = procfs::marks_of(pid);
+            let fence = marks.fence.filter(|_| marks.supervisor.as_ref() == Some(&self.mark));
+            Some((pid, procfs::stat(pid)?.group, fence))
+        };
+        let orphans: Vec<_> = self.orphans.iter().copied().filter_map(owner_of).collect();
+        let samples = self.targets.into_iter().map(|target| {
+            let own = orphans.iter().filter(|(_, group, fence)| {
+                *group == target.leader || *fence == Some(target.marked_fence)
+            });
+            let roots = [target.leader].into_iter().chain(own.map(|(pid, ..)| *pid));
+            let sample = sample(roots.collect(), target.limits, target.peak_memory);
+            (target, sample)
+        });
+        let samples = samples.collect();
+        Findings { samples, cost_us: clock::thread_cpu_us().saturating_sub(started_us) }
+    }
+}
+
+/// Samples some processes with their descendants. Parents are read first, so that a child that is
+/// reaped meanwhile does not count twice.
+fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
+    let mut seen: HashSet<u32> = pids.iter().copied().collect();
+    let (mut sample, mut sizes, mut next) = (Sample::default(), Vec::new(), 0);
+    while let Some(&pid) = pids.get(next) {
+        next += 1;
+        let Some(stat) = procfs::stat(pid) else { continue };
+        let status = read(pid, "status");
+        let size = bytes_in(&status, "RssAnon:") + bytes_in(&status, "RssShmem:");
+        sizes.push((pid, size));
+        sample.usage.cpu_us += stat.cpu_us;
+        sample.usage.peak_memory = sample.usage.peak_memory.max(bytes_in(&status, "VmHWM:"));
+        sample.largest_memory = sample.largest_memory.max(size);
+        sample.threads += u64::from(stat.threads);
+        // A fork bomb grows faster than it can be read.
+        if limits.processes.is_some_and(|limit| sample.threads > u64::from(limit)) {
+            return sample;
+        }
+        pids.extend(procfs::children(pid).into_iter().filter(|child| seen.insert(*child)));
+    }
+    // The truth lies between the largest process and the sum of all. Finding it means walking
+    // their page tables, which is done only if it can change the peak or the verdict.
+    let (largest, sum) = (sample.largest_memory, sizes.iter().map(|(_, size)| size).sum::<u64>());
+    let affects_peak = sum > known_peak && sum - largest > sum / 16;
+    let affects_verdict = limits.memory.is_some_and(|limit| (largest..sum).contains(&limit));
+    sample.memory = if affects_peak || affects_verdict {
+        sizes.iter().map(|(pid, size)| proportional_size(*pid, *size)).sum::<u64>().max(largest)
+    } else {
+        largest
+    };
+    sample.usage.peak_memory = sample.usage.peak_memory.max(sample.memory);
+    sample
+}
+
+/// The memory of a process, with each page divided among those that share it.
+fn proportional_size(pid: u32, resident_size: u64) -> u64 {
+    match fs::read_to_string(format!("/proc/{pid}/smaps_rollup")) {
+        Ok(text) => bytes_in(&text, "Pss_Anon:") + bytes_in(&text, "Pss_Shmem:"),
+        // A process must not hide its memory by making itself undumpable.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => resident_size,
+        Err(_) => 0,
+    }
+}
+
+/// Empty if the process is gone. Its name, which is in some files, need not be UTF-8.
+fn read(pid: u32, file: &str) -> String {
+    let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// The size in a line such as `VmHWM:  812 kB`; 0 if there is none.
+fn bytes_in(text: &str, label: &str) -> u64 {
+    let kib = text.lines().find_map(|line| line.strip_prefix(label)?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) << 10
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits { memory: Some(100), processes: Some(4) };
+
+    fn holding(memory: u64, largest_memory: u64) -> Sample {
+        Sample { memory, largest_memory, threads: 4, ..Sample::default() }
+    }
+
+    #[test]
+    fn a_sum_above_the_limit_must_be_seen_twice_in_a_row() {
+        let mut meter = Meter::default();
+        for sample in [holding(100, 100), holding(120, 60), holding(60, 60), holding(120, 60)] {
+            assert_eq!(meter.judge(&sample, LIMITS), None);
+        }
+        assert_eq!(meter.judge(&holding(120, 60), LIMITS), Some(ExitCause::MemoryLimit));
+    }
+
+    #[test]
+    fn one_large_process_or_one_thread_too_many_is_a_breach_at_once() {
+        let judge = |sample, limits| Meter::default().judge(&sample, limits);
+        assert_eq!(judge(holding(101, 101), LIMITS), Some(ExitCause::MemoryLimit));
+        let crowded = Sample { threads: 5, ..holding(101, 101) };
+        assert_eq!(judge(crowded, LIMITS), Some(ExitCause::ProcessLimit));
+        assert_eq!(judge(crowded, Limits::default()), None);
+    }
+
+    #[test]
+    fn each_task_of_a_resident_process_gets_its_own_cpu_time() {
+        let mut meter = Meter::default();
+        meter.observe(Usage { cpu_us: 30, peak_memory: 7 });
+        meter.observe(Usage { cpu_us: 20, peak_memory: 9 });
+        assert_eq!(meter.end_task(), Usage { cpu_us: 30, peak_memory: 9 });
+        meter.observe(Usage { cpu_us: 35, peak_memory: 8 });
+        assert_eq!(meter.end_task(), Usage { cpu_us: 5, peak_memory: 9 });
+    }
+}
