@@ -89,12 +89,19 @@ install_uv() {
   PATH=$PATH:$scratch/uv/program
 }
 
+install_apptainer() {
+  if has apptainer || ! has micromamba; then return; fi
+  micromamba create --yes --quiet --prefix "$scratch/apptainer" --channel conda-forge apptainer=1.4.5
+  PATH=$PATH:$scratch/apptainer/bin
+}
+
 install_system_test_tools() {
   apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
     psql:postgresql chromium:chromium systemd-analyze:systemd \
     go:golang-go npm:npm make:make
   # Debian ships the venv module separately.
   python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
+  install_apptainer
   install_s3_server
   install_uv
   if [ -z "${DAGMAR_AZURITE:-}" ] && ! command -v azurite-blob >/dev/null; then

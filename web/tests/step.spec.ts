@@ -84,6 +84,7 @@ test("each attempt has its own log", async ({ page, project }) => {
 steps:
   flaky:
     retry: {max_attempts: 2, backoff: 10ms}
+    resources: {memory: 64MiB}
     command: |
       test -e tried || { touch tried; echo "no luck"; exit 7; }
       echo "better now"
@@ -99,6 +100,8 @@ steps:
   await page.reload();
   await expect(page.getByText("no luck")).toBeVisible();
   await expect(page.getByText("exit 7")).toBeVisible();
+  await expect(page.getByText(/MiB of 64.0 MiB/)).toBeVisible();
+  await expect(page.getByText(/of 1 CPU\)/)).toBeVisible();
 
   await page.getByRole("button", { name: "2 steps" }).click();
   await expectAccessible(page);

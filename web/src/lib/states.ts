@@ -122,6 +122,8 @@ export function formatExit({ exitReason: reason }: AttemptRecord): string {
   if (reason.signal !== undefined) return `killed by signal ${reason.signal}`;
   if (reason.timeLimit) return "timed out";
   if (reason.outOfMemory) return "out of memory";
+  if (reason.processLimit) return "too many processes";
+  if (reason.outOfDisk) return "out of disk space";
   if (reason.invalidOutput) return "invalid outputs";
   return "failed to start";
 }

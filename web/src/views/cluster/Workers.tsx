@@ -22,6 +22,13 @@ import styles from "./Cluster.module.css";
 import { Meter } from "./Meter";
 import { formatLabel, usageOf } from "./resources";
 
+const ENFORCEMENT = {
+  ENFORCEMENT_UNSPECIFIED: "none",
+  ENFORCEMENT_WATCHDOG: "watchdog",
+  ENFORCEMENT_CGROUP_V1: "cgroup v1",
+  ENFORCEMENT_CGROUP_V2: "cgroup v2",
+};
+
 const HEALTH = {
   WORKER_STATUS_UNSPECIFIED: { label: "unknown", tone: "neutral", icon: CircleHelp },
   WORKER_STATUS_READY: { label: "healthy", tone: "success", icon: CircleCheck },
@@ -60,6 +67,7 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
           <th scope="col">Running</th>
           <th scope="col">Reserved</th>
           {hasLabels && <th scope="col">Labels</th>}
+          <th scope="col">Limits</th>
           <th scope="col">Version</th>
           <th scope="col">Last contact</th>
           {canDrain && (
@@ -99,6 +107,7 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
                 )}
               </td>
             )}
+            <td class="muted wide-only">{ENFORCEMENT[worker.enforcement ?? "ENFORCEMENT_UNSPECIFIED"]}</td>
             <td class="muted wide-only">{worker.binaryVersion}</td>
             <td class="muted wide-only">
               {formatRelative(0, parseDuration(worker.timeSinceContact) ?? 0)}

@@ -9,6 +9,7 @@ import { usePage } from "@/lib/paging";
 import { urls, useRoute, withQuery } from "@/lib/router";
 import { formatExit, isInterrupted, type State, stateOf } from "@/lib/states";
 import styles from "./Step.module.css";
+import { formatCpuUsage, formatMemoryUsage } from "./usage";
 
 const MAX_SWITCHED = 5;
 const PAGE_SIZE = 10;
@@ -81,6 +82,12 @@ export function AttemptTable({ attempts }: { attempts: AttemptRecord[] }) {
             <th scope="col" data-numeric>
               Duration
             </th>
+            <th scope="col" data-numeric>
+              CPU time
+            </th>
+            <th scope="col" data-numeric>
+              Peak memory
+            </th>
           </tr>
         </thead>
         <tbody>
@@ -101,6 +108,8 @@ export function AttemptTable({ attempts }: { attempts: AttemptRecord[] }) {
               <td data-numeric>
                 <AttemptDuration attempt={attempt} />
               </td>
+              <td data-numeric>{formatCpuUsage(attempt) ?? "–"}</td>
+              <td data-numeric>{formatMemoryUsage(attempt) ?? "–"}</td>
             </tr>
           ))}
         </tbody>

@@ -1,4 +1,4 @@
-import { Calendar, GitCommitHorizontal, ListChecks, LogOut, Server, Timer } from "lucide-preact";
+import { Calendar, Cpu, MemoryStick, GitCommitHorizontal, ListChecks, LogOut, Server, Timer } from "lucide-preact";
 import { useLiveRun } from "@/api/live-run";
 import type { AttemptRecord } from "@/api/schema";
 import { Commit } from "@/components/Commit";
@@ -8,6 +8,7 @@ import { Elapsed, Time } from "@/components/Time";
 import { formatCounts, formatExit, isLive } from "@/lib/states";
 import { AttemptDuration } from "./Attempts";
 import { attemptsOf, type Step } from "./step";
+import { formatCpuUsage, formatMemoryUsage } from "./usage";
 
 /** The line of facts below the heading: those of an attempt, if the step has any. */
 export function StepMeta({ step, attempt }: { step: Step; attempt?: AttemptRecord }) {
@@ -41,6 +42,16 @@ export function StepMeta({ step, attempt }: { step: Step; attempt?: AttemptRecor
             <Elapsed start={startTime} end={isRunning ? undefined : row.endTime} />
           )}
         </Meta>
+      )}
+      {attempt?.usage && (
+        <>
+          <Meta icon={Cpu} label="CPU time">
+            {formatCpuUsage(attempt)}
+          </Meta>
+          <Meta icon={MemoryStick} label="Peak memory">
+            {formatMemoryUsage(attempt)}
+          </Meta>
+        </>
       )}
       {attempt?.worker && (
         <Meta icon={Server} label="Worker">
