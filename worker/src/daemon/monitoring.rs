@@ -11,7 +11,7 @@ use dagmar_monitoring::{Check, DaemonKind, Gauges, Health, Recorder};
 use dagmar_storage::SharedStore;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
-use super::health::measure;
+use crate::executor::disk_use::measure;
 use crate::task::secret_cache::SECRET_FAILURES;
 
 const COORDINATOR: Check = Check::required("coordinator", "the worker is not connected");

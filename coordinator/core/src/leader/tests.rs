@@ -258,6 +258,7 @@ fn outcome(fence: u64) -> Outcome {
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
+        usage: None,
     }
 }
 
