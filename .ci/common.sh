@@ -92,7 +92,7 @@ install_uv() {
 install_system_test_tools() {
   apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
     psql:postgresql chromium:chromium systemd-analyze:systemd \
-    go:golang-go npm:npm make:make
+    go:golang-go npm:npm make:make nginx:nginx
   # Debian ships the venv module separately.
   python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
   install_s3_server

@@ -20,6 +20,7 @@ mod failover;
 mod fsync;
 mod full_disks;
 mod git;
+mod https;
 mod make;
 mod mlflow;
 mod out_of_memory;

@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_api::WorkerRegistry as _;
+use dagmar_api::{RunService as _, WorkerRegistry as _};
 use dagmar_client::connection::{
-    self, AddressList, Credentials, JoinToken, MemberCertificate, MemberKey,
+    self, AddressList, ApiToken, Credentials, JoinToken, MemberCertificate, MemberKey, Scheme,
 };
-use dagmar_client::{contexts, runtime};
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_client::contexts::{self, SavedContext};
+use dagmar_client::{Client, runtime};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
 use dagmar_proto::v1;
@@ -80,7 +82,7 @@ pub enum ContextAction {
     Add {
         /// Name of the new context
         name: String,
-        /// Coordinator addresses (HOST or HOST:PORT), separated by commas
+        /// Coordinator addresses (HOST or HOST:PORT) separated by commas, or an https:// URL
         address: String,
         /// Your user name in the cluster [default: USER@HOST]
         #[arg(long = "as", value_name = "NAME")]
@@ -89,7 +91,7 @@ pub enum ContextAction {
     /// List saved contexts
     #[command(visible_alias = "list")]
     Ls,
-    /// Remove a context and delete its certificate
+    /// Remove a context and delete its certificate or token
     #[command(visible_alias = "remove")]
     Rm {
         /// Name of the context
@@ -145,8 +147,10 @@ pub fn token(
         print_line(created.token)?;
         return Ok(Exit::Success);
     }
-    // Unless it is loopback, an address that works from here also works from other hosts.
-    let address = if address.is_loopback() { created.address } else { address.to_string() };
+    // An address that works from here also works from other hosts, unless it is loopback. A URL
+    // does not accept client certificates.
+    let is_unsuitable = address.is_loopback() || address.scheme == Scheme::Https;
+    let address = if is_unsuitable { created.address } else { address.to_string() };
     if address.is_empty() {
         return Err(Error::new(Code::Forbidden, "the coordinator only accepts local connections")
             .with_detail("join tokens are only needed on other machines")
@@ -204,12 +208,7 @@ pub fn context(
         }
         ContextAction::Ls => list(),
         ContextAction::Rm { name } => {
-            let path = contexts::path_for(name)?;
-            let removed = std::fs::remove_file(&path);
-            removed.map_err(|error| match error.kind() {
-                std::io::ErrorKind::NotFound => no_context(name),
-                _ => Error::storage("remove", &path, &error),
-            })?;
+            contexts::remove(name)?;
             Ok(Exit::Success)
         }
     }
@@ -222,8 +221,41 @@ fn add(
     member: Option<&str>,
     token_file: Option<&Path>,
 ) -> CommandResult {
-    let endpoints = AddressList::parse(address)?;
-    let path = contexts::path_for(name)?;
+    let endpoints = AddressList::parse_target(address)?;
+    let Submitter { name: member, role } = match endpoints.first().scheme {
+        Scheme::Direct => join(name, &endpoints, member, token_file)?,
+        Scheme::Https if member.is_some() => {
+            return Err(Error::new(Code::Usage, "--as does not work with a URL")
+                .with_detail("an API token already contains a name")
+                .into());
+        }
+        Scheme::Https => save_api_token(name, &endpoints, token_file)?,
+    };
+    print_line(format!("joined {endpoints} as {member} ({role})"))?;
+    session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
+    Ok(Exit::Success)
+}
+
+/// Saves the token if the cluster accepts it.
+fn save_api_token(
+    name: &str,
+    url: &AddressList,
+    token_file: Option<&Path>,
+) -> Result<Submitter, Error> {
+    let token = ApiToken::find(token_file)?;
+    let token = token.ok_or_else(|| connection::no_api_token_error(&url.first()))?;
+    let caller = Client::connect(url, &Credentials::ApiToken(token.clone()))?.caller()?;
+    contexts::save_token(name, url, &token)?;
+    Ok(caller)
+}
+
+/// Exchanges a join token for a certificate.
+fn join(
+    name: &str,
+    endpoints: &AddressList,
+    member: Option<&str>,
+    token_file: Option<&Path>,
+) -> Result<Submitter, Error> {
     let no_token = || {
         Error::new(Code::Forbidden, "a join token is required to join a cluster")
             .with_help("dagmar token create submitter    on the coordinator's machine")
@@ -233,18 +265,16 @@ fn add(
     if token.role() == Some(Role::Worker) {
         return Err(Error::new(Code::Forbidden, "this is a worker token, not a user token")
             .with_help(format!("dagmar worker --join {endpoints} --token-file FILE"))
-            .with_help("dagmar token create submitter    on the coordinator's machine")
-            .into());
+            .with_help("dagmar token create submitter    on the coordinator's machine"));
     }
     let member = member.map_or_else(default_member_name, str::to_owned);
     let key = MemberKey::generate()?;
-    runtime()?.block_on(connection::join(&endpoints, &token, &key, &member, &path))?;
-    discover_coordinators(&endpoints, &path);
+    let path = contexts::save_certificate(name, |path| {
+        runtime()?.block_on(connection::join(endpoints, &token, &key, &member, path))
+    })?;
+    discover_coordinators(endpoints, &path);
     let role = MemberCertificate::read(&path)?.claims.member.map(|member| member.role);
-    let role = role.map_or("member", Role::as_str);
-    print_line(format!("joined {endpoints} as {member} ({role})"))?;
-    session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
-    Ok(Exit::Success)
+    Ok(Submitter { name: member, role: role.map_or("member", Role::as_str).to_owned() })
 }
 
 /// Saves the addresses of all coordinators, so that the context can reach any of them.
@@ -269,17 +299,10 @@ fn default_member_name() -> String {
 }
 
 fn list() -> CommandResult {
-    for (name, path) in contexts::list()? {
-        let certificate = MemberCertificate::read(&path)?;
-        let address = certificate.addresses.map_or_else(String::new, |it| it.to_comma_separated());
-        let role = certificate.claims.member.map_or("member", |member| member.role.as_str());
-        let until = certificate.claims.not_after.rfc3339();
+    for SavedContext { name, addresses, role, expires_at, .. } in contexts::list()? {
+        let address = addresses.map_or_else(String::new, |it| it.to_comma_separated());
+        let (role, until) = (role.map_or("member", Role::as_str), expires_at.rfc3339());
         print_line(format!("{name:<16} {address:<24} {role:<10} until {}", &until[..10]))?;
     }
     Ok(Exit::Success)
-}
-
-fn no_context(name: &str) -> Error {
-    Error::new(Code::NotFound, format!("context \"{}\" not found", sanitize(name)))
-        .with_help("dagmar context ls")
 }

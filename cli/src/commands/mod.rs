@@ -69,14 +69,14 @@ pub struct Arguments {
     #[arg(value_enum, default_value_t = ColorChoice::Auto)]
     pub color: ColorChoice,
 
-    /// Use a cluster instead of this directory: HOST, HOST:PORT or a context name [env:
-    /// DAGMAR_ADDR]
+    /// Use a cluster instead of this directory: HOST, HOST:PORT, an https:// URL or a context name
+    /// [env: DAGMAR_ADDR]
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub on: Option<String>,
     /// Use this directory, even if DAGMAR_ADDR is set or inside a cluster step
     #[arg(long, global = true)]
     pub local: bool,
-    /// File containing the coordinator's token. Not needed on the coordinator's machine
+    /// File containing the token for the cluster. Not needed on the coordinator's machine
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Write the JSON result of a run to this file, and leave stdout to the logs of its steps

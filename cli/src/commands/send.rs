@@ -16,7 +16,7 @@ pub struct SendArguments {
     /// Stopped run to send: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// Destination cluster: a context name, HOST or HOST:PORT
+    /// Destination cluster: a context name, HOST, HOST:PORT or an https:// URL
     pub context: String,
     /// Return as soon as the cluster has accepted the run
     #[arg(long)]

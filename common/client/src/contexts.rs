@@ -1,57 +1,154 @@
-//! The clusters that this user has joined, by the names that `--on` takes.
+//! The clusters that this user has saved, by the names that `--on` takes.
+//!
+//! A context is one private file: `NAME.pem` with a certificate, or `NAME.token` with an API token.
+//! The first line of either has the cluster's addresses.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::member::is_name;
+use dagmar_common::member::{Role, is_name};
+use dagmar_common::time::WallTime;
 
-use crate::connection::{AddressList, Credentials, LocalToken, MemberCertificate};
+use crate::connection::{
+    ADDRESS_PREFIX, AddressList, ApiToken, Credentials, LocalToken, MemberCertificate, Scheme,
+    no_api_token_error, write_private_file,
+};
 
-const EXTENSION: &str = "pem";
+const CERTIFICATE_EXTENSION: &str = "pem";
+const TOKEN_EXTENSION: &str = "token";
+
+/// A saved cluster.
+pub struct SavedContext {
+    pub name: String,
+    /// None for a certificate to which the user has yet to add them.
+    pub addresses: Option<AddressList>,
+    pub credentials: Credentials,
+    pub role: Option<Role>,
+    pub expires_at: WallTime,
+}
 
 /// The cluster that `DAGMAR_ADDR` selects, as a context name or a list of addresses.
 pub fn from_environment() -> Option<String> {
     std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty())
 }
 
-/// Resolves a context name or a list of coordinator addresses to a cluster and its credentials.
+/// Resolves a context name, coordinator addresses or a URL to a cluster and its credentials.
 pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Credentials), Error> {
-    let directory = directory()?;
-    if is_name(text) {
-        let path = file(&directory, text);
-        if path.exists() {
-            return match MemberCertificate::read(&path)?.addresses {
-                Some(addresses) => Ok((addresses, Credentials::Certificate(path))),
-                None => {
-                    Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
-                        .with_help("add `address: HOST:PORT` as the first line of the file"))
-                }
-            };
-        }
-    }
-    let addresses = AddressList::parse(text)?;
-    let address = addresses.first();
-    if !address.is_loopback() {
-        let joined = names(&directory).into_iter().map(|name| file(&directory, &name));
-        let requested = addresses.all();
-        let is_match = |path: &PathBuf| {
-            let saved =
-                MemberCertificate::read(path).ok().and_then(|certificate| certificate.addresses);
-            saved.is_some_and(|saved| {
-                saved.all().iter().any(|candidate| requested.contains(candidate))
-            })
+    if is_name(text)
+        && let Some(context) = read(&directory()?, text)?
+    {
+        let Some(addresses) = context.addresses else {
+            let path = file(&directory()?, text, CERTIFICATE_EXTENSION);
+            return Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
+                .with_help("add `address: HOST:PORT` as the first line of the file"));
         };
-        if let Some(path) = joined.into_iter().find(is_match) {
-            return Ok((addresses, Credentials::Certificate(path)));
-        }
+        return Ok((addresses, context.credentials));
     }
-    let token = LocalToken::find(&address, token_file)?;
-    Ok((addresses, Credentials::Token(token)))
+    let addresses = AddressList::parse_target(text)?;
+    let address = addresses.first();
+    let credentials = match address.scheme {
+        Scheme::Https => ApiToken::find(token_file)?
+            .map(Credentials::ApiToken)
+            .or_else(|| saved_credentials(&addresses))
+            .ok_or_else(|| no_api_token_error(&address))?,
+        Scheme::Direct => {
+            let saved = (!address.is_loopback()).then(|| saved_credentials(&addresses));
+            match saved.flatten() {
+                Some(credentials) => credentials,
+                None => Credentials::Token(LocalToken::find(&address, token_file)?),
+            }
+        }
+    };
+    Ok((addresses, credentials))
 }
 
-/// The path for the certificate of a new context.
-pub fn path_for(name: &str) -> Result<PathBuf, Error> {
+/// The credentials of the first context that has one of these addresses.
+fn saved_credentials(addresses: &AddressList) -> Option<Credentials> {
+    let (directory, requested) = (directory().ok()?, addresses.all());
+    let mut contexts =
+        names(&directory).into_iter().filter_map(|name| read(&directory, &name).ok()?);
+    let is_match = |context: &SavedContext| {
+        context.addresses.iter().flat_map(AddressList::all).any(|it| requested.contains(&it))
+    };
+    contexts.find(is_match).map(|context| context.credentials)
+}
+
+/// Saves a context with the certificate that `join` writes to the given path.
+pub fn save_certificate(
+    name: &str,
+    join: impl FnOnce(&Path) -> Result<(), Error>,
+) -> Result<PathBuf, Error> {
+    let directory = prepare_directory(name)?;
+    let path = file(&directory, name, CERTIFICATE_EXTENSION);
+    join(&path)?;
+    remove_file(&file(&directory, name, TOKEN_EXTENSION))?;
+    Ok(path)
+}
+
+/// Saves a context with an API token.
+pub fn save_token(name: &str, addresses: &AddressList, token: &ApiToken) -> Result<(), Error> {
+    let directory = prepare_directory(name)?;
+    let text = format!("{ADDRESS_PREFIX}{}\n{}", addresses.to_comma_separated(), token.expose());
+    write_private_file(&file(&directory, name, TOKEN_EXTENSION), &text)?;
+    remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
+}
+
+/// Removes a context with its credentials.
+pub fn remove(name: &str) -> Result<(), Error> {
+    let directory = prepare_directory(name)?;
+    let had_certificate = remove_file(&file(&directory, name, CERTIFICATE_EXTENSION))?;
+    if remove_file(&file(&directory, name, TOKEN_EXTENSION))? || had_certificate {
+        return Ok(());
+    }
+    Err(Error::new(Code::NotFound, format!("context \"{name}\" not found"))
+        .with_help("dagmar context ls"))
+}
+
+/// All contexts, sorted by name.
+pub fn list() -> Result<Vec<SavedContext>, Error> {
+    let directory = directory()?;
+    names(&directory).iter().filter_map(|name| read(&directory, name).transpose()).collect()
+}
+
+fn read(directory: &Path, name: &str) -> Result<Option<SavedContext>, Error> {
+    let path = file(directory, name, CERTIFICATE_EXTENSION);
+    if path.exists() {
+        let MemberCertificate { addresses, claims, .. } = MemberCertificate::read(&path)?;
+        return Ok(Some(SavedContext {
+            name: name.to_owned(),
+            addresses,
+            credentials: Credentials::Certificate(path),
+            role: claims.member.map(|member| member.role),
+            expires_at: claims.not_after,
+        }));
+    }
+    let path = file(directory, name, TOKEN_EXTENSION);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = std::fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
+    let (addresses, token) = parse_token_file(&text).ok_or_else(|| {
+        Error::new(Code::Damaged, format!("{} is not a valid context file", path.display()))
+            .with_help(format!("dagmar context add {name} https://HOST --token-file FILE"))
+    })?;
+    Ok(Some(SavedContext {
+        name: name.to_owned(),
+        addresses: Some(addresses),
+        role: Some(token.role),
+        expires_at: token.expires_at,
+        credentials: Credentials::ApiToken(token),
+    }))
+}
+
+fn parse_token_file(text: &str) -> Option<(AddressList, ApiToken)> {
+    let (addresses, token) = text.strip_prefix(ADDRESS_PREFIX)?.split_once('\n')?;
+    Some((AddressList::parse_target(addresses).ok()?, ApiToken::parse(token)?))
+}
+
+/// Validates the name of a context, and creates the directory for its file.
+fn prepare_directory(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
         let message = format!("invalid context name \"{}\"", sanitize(name));
         return Err(Error::new(Code::Usage, message)
@@ -60,14 +157,16 @@ pub fn path_for(name: &str) -> Result<PathBuf, Error> {
     let directory = directory()?;
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
     created.map_err(|error| Error::storage("create", &directory, &error))?;
-    Ok(file(&directory, name))
+    Ok(directory)
 }
 
-/// All contexts, each with its name.
-pub fn list() -> Result<Vec<(String, PathBuf)>, Error> {
-    let directory = directory()?;
-    let names = names(&directory).into_iter();
-    Ok(names.map(|name| (name.clone(), file(&directory, &name))).collect())
+/// Returns whether the file existed.
+fn remove_file(path: &Path) -> Result<bool, Error> {
+    match std::fs::remove_file(path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::storage("remove", path, &error)),
+    }
 }
 
 fn directory() -> Result<PathBuf, Error> {
@@ -87,19 +186,16 @@ pub fn configuration_home() -> Result<PathBuf, Error> {
     })
 }
 
-fn file(directory: &Path, name: &str) -> PathBuf {
-    directory.join(format!("{name}.{EXTENSION}"))
+fn file(directory: &Path, name: &str, extension: &str) -> PathBuf {
+    directory.join(format!("{name}.{extension}"))
 }
 
-/// Sorted; none if the user has joined no cluster.
-fn names(directory: &Path) -> Vec<String> {
+fn names(directory: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let names = names.filter_map(|name| {
-        let name = name.strip_suffix(EXTENSION)?.strip_suffix('.')?;
-        Some(name.to_owned())
+    let names = entries.filter_map(|entry| {
+        let file_name = entry.file_name().into_string().ok()?;
+        let (name, extension) = file_name.rsplit_once('.')?;
+        [CERTIFICATE_EXTENSION, TOKEN_EXTENSION].contains(&extension).then(|| name.to_owned())
     });
-    let mut names: Vec<String> = names.collect();
-    names.sort();
-    names
+    names.collect()
 }

@@ -31,6 +31,9 @@ use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
 use crate::grpc::watchdog::Watchdog;
 use crate::web;
 
+/// The headers in which a proxy names its client. They can only reduce what a caller may do.
+const PROXY_HEADERS: [&str; 2] = ["forwarded", "x-forwarded-for"];
+
 pub struct Authorizer {
     /// The token for clients on this machine.
     pub token: LocalToken,
@@ -142,10 +145,7 @@ impl Authorizer {
     /// Responds to the challenge with which a local client verifies that this process knows the
     /// token, before the client reveals it.
     fn challenge_response(&self, request: &Request) -> Option<HeaderValue> {
-        let connection = request
-            .extensions()
-            .get::<ConnectionInfo>()
-            .filter(|connection| connection.is_local)?;
+        let connection = local_connection(request)?;
         let challenge = request.headers().get(CHALLENGE_HEADER)?;
         HeaderValue::from_str(&self.token.proof(challenge.as_bytes(), connection.local_address))
             .ok()
@@ -279,7 +279,7 @@ impl Authorizer {
                 }
             };
         }
-        let is_local = connection.is_some_and(|connection| connection.is_local);
+        let is_local = local_connection(request).is_some();
         let header = request.headers().get(header::AUTHORIZATION);
         match header {
             Some(header) if is_local && self.token.matches(header.as_bytes()) => Ok(Caller::Local),
@@ -339,10 +339,16 @@ impl Authorizer {
     }
 }
 
+/// The connection of a caller on this machine. A proxy on this machine connects over loopback too,
+/// but on behalf of callers elsewhere.
+fn local_connection(request: &Request) -> Option<&ConnectionInfo> {
+    let is_proxied = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
+    let connection = request.extensions().get::<ConnectionInfo>();
+    connection.filter(|connection| connection.is_local && !is_proxied)
+}
+
 fn unauthenticated_error(request: &Request) -> Error {
-    let is_local =
-        request.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_local);
-    if is_local {
+    if local_connection(request).is_some() {
         return Error::new(Code::Forbidden, "the request has no valid token").with_help(
             "--token-file FILE    with the file `token` in the coordinator's data directory",
         );

@@ -1,12 +1,17 @@
 //! Server-side TLS: the coordinator's certificate, and which client certificates it trusts.
 
+mod public_certificate;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dagmar_client::connection::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate};
+use dagmar_client::connection::{
+    CERTIFICATE_FILE, CertificateClaims, MemberCertificate, SERVER_NAME,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_daemon::clock;
+pub use public_certificate::PublicCertificate;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -23,9 +28,13 @@ use crate::auth::authority::CertificateAuthority;
 
 /// Serves a certificate signed by the cluster's CA; client certificates are optional. An external
 /// certificate in the data directory takes precedence, and its CAs are trusted too.
+///
+/// Members always ask for [`SERVER_NAME`]. All other clients get the `public` certificate, if there
+/// is one. Its CA is never trusted to certify members.
 pub fn acceptor(
     data_dir: &Path,
     authority: Arc<CertificateAuthority>,
+    public: Option<PublicCertificate>,
 ) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let to_error = |error: &dyn fmt::Display| {
@@ -43,15 +52,14 @@ pub fn acceptor(
         .build()
         .map_err(|error| to_error(&error))?;
     let (current, resolver_provider) = (Mutex::new(None), provider.clone());
-    let resolver =
-        OwnCertificate { authority, external_path, provider: resolver_provider, current };
+    let own = OwnCertificate { authority, external_path, provider: resolver_provider, current };
     // Fail at startup rather than on the first connection.
-    resolver.get().map_err(|error| to_error(&error))?;
+    own.get().map_err(|error| to_error(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| to_error(&error))?
         .with_client_cert_verifier(Arc::new(IgnoreValidityPeriod(inner)));
-    let mut config = config.with_cert_resolver(Arc::new(resolver));
+    let mut config = config.with_cert_resolver(Arc::new(CertificateResolver { own, public }));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
@@ -97,15 +105,23 @@ impl OwnCertificate {
     }
 }
 
-impl fmt::Debug for OwnCertificate {
+struct CertificateResolver {
+    own: OwnCertificate,
+    public: Option<PublicCertificate>,
+}
+
+impl fmt::Debug for CertificateResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OwnCertificate")
+        f.write_str("CertificateResolver")
     }
 }
 
-impl ResolvesServerCert for OwnCertificate {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.get().inspect_err(|error| tracing::error!("{error}")).ok()
+impl ResolvesServerCert for CertificateResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        match &self.public {
+            Some(public) if hello.server_name() != Some(SERVER_NAME) => Some(public.current()),
+            _ => self.own.get().inspect_err(|error| tracing::error!("{error}")).ok(),
+        }
     }
 }
 

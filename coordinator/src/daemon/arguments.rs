@@ -4,6 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use dagmar_client::connection::{Address, DEFAULT_PORT};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
 use dagmar_common::rule_level::LEVEL;
@@ -13,6 +14,8 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_integrations::web_url::WebUrl;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
+
+use crate::auth::tls::PublicCertificate;
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,6 +40,15 @@ pub struct CoordinatorArguments {
     /// Set it if that address does not belong to this machine, for example behind NAT.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address, global = true)]
     pub advertise: Option<Address>,
+    /// Certificate chain (PEM) to present to browsers and https:// clients
+    ///
+    /// It is reloaded when it changes. Workers and users that joined with a token still get the
+    /// cluster's own certificate.
+    #[arg(long, value_name = "FILE", requires = "tls_key", global = true)]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
+    pub tls_key: Option<PathBuf>,
     /// URL of the web UI, for the links in alerts [default: this coordinator's address]
     #[arg(long, value_name = "URL", value_parser = WebUrl::parse, global = true)]
     pub ui_url: Option<WebUrl>,
@@ -131,6 +143,11 @@ pub enum CoordinatorAction {
 }
 
 impl CoordinatorArguments {
+    pub(super) fn public_certificate(&self) -> Result<Option<PublicCertificate>, Error> {
+        let files = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
+        files.map(|(certificate, key)| PublicCertificate::open(certificate, key)).transpose()
+    }
+
     pub(super) fn allowed_prefixes(&self) -> AllowedPrefixes {
         if self.allow_any_input {
             AllowedPrefixes::Any

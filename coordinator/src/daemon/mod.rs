@@ -127,6 +127,7 @@ fn run_daemon(
     data_dir: &Path,
     authority: Arc<CertificateAuthority>,
 ) -> Result<(), Error> {
+    let public_certificate = arguments.public_certificate()?;
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
     let local_token = PublishedToken::open(data_dir, address.port())?;
@@ -232,7 +233,7 @@ fn run_daemon(
     );
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
     let routes = authorizer.wrap(routes.merge(monitoring_routes));
-    let tls = tls::acceptor(data_dir, authority)?;
+    let tls = tls::acceptor(data_dir, authority, public_certificate)?;
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
         let accepted = connections::accept(listeners, &tls, &revocations);

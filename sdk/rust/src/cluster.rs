@@ -21,7 +21,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to a cluster. `target` is a context name or addresses, as for `dagmar --on`.
+    /// Connects to a cluster. `target` is a context name, addresses or an `https://` URL, as for
+    /// `dagmar --on`.
     pub fn connect(target: &str) -> Result<Cluster, Error> {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;

@@ -97,11 +97,7 @@ fn a_worker_reports_why_it_cannot_join() {
     );
     project.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
     let with_api_token = ["ls", "--on", address, "--token-file", "program"];
-    assert_fails_with(
-        || project.dagmar(&with_api_token),
-        "is an API token for HTTP clients",
-        "without `--for`",
-    );
+    assert_fails_with(|| project.dagmar(&with_api_token), "is an API token", "without `--for`");
 }
 
 #[test]

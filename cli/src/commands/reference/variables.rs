@@ -6,8 +6,12 @@ use std::path::Path;
 pub const VARIABLES: &[(&str, &str)] = &[
     (
         "DAGMAR_ADDR",
-        "The cluster that commands use, like `--on`: `HOST`, `HOST:PORT` or the name of a context. \
-         `--local` overrides it.",
+        "The cluster that commands use, like `--on`: `HOST`, `HOST:PORT`, an `https://` URL or the \
+         name of a context. `--local` overrides it.",
+    ),
+    (
+        "DAGMAR_TOKEN",
+        "The API token for a cluster at an `https://` URL. It overrides `DAGMAR_TOKEN_FILE`.",
     ),
     ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
     ("DAGMAR_DIR", "The directory that holds local runs and artifacts, instead of `.dagmar`."),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use dagmar_autoscaler::{Autoscaler, JobScheduler, PoolConfig, SchedulerCommand, WorkerTemplate};
-use dagmar_client::connection::Address;
+use dagmar_client::connection::{Address, Scheme};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::SecretLocation;
 use dagmar_common::time::Span;
@@ -143,6 +143,10 @@ fn worker_template(
     if arguments.secret.iter().any(|name| name.contains(['=', ','])) {
         let message = "`--secret` takes the name of one secret, without a value";
         return Err(Error::new(Code::Usage, message));
+    }
+    if arguments.join.is_none() && coordinator.scheme == Scheme::Https {
+        return Err(Error::new(Code::Usage, format!("workers cannot join through {coordinator}"))
+            .with_help("--join HOST:PORT    with the address of a coordinator"));
     }
     let join = arguments.join.clone().unwrap_or_else(|| coordinator.to_string());
     if Address::parse(&join).is_ok_and(|address| address.is_loopback()) {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dagmar_common::error::Error;
 
 use super::Address;
+use super::address::HTTPS_PREFIX;
 
 /// The addresses of one cluster, in the order in which to try them. Clones share the list.
 #[derive(Clone, Debug)]
@@ -16,6 +17,14 @@ impl AddressList {
     pub fn parse(text: &str) -> Result<AddressList, Error> {
         let list = text.split(',').map(|part| Address::parse(part.trim()));
         list.collect::<Result<_, _>>().map(|list| AddressList(Arc::new(Mutex::new(list))))
+    }
+
+    /// Parses what a client can connect to: a list of addresses, or one `https://` URL.
+    pub fn parse_target(text: &str) -> Result<AddressList, Error> {
+        if text.contains(',') && !text.trim_start().starts_with(HTTPS_PREFIX) {
+            return AddressList::parse(text);
+        }
+        Address::parse_target(text.trim()).map(AddressList::from)
     }
 
     /// The address to try first.

@@ -16,7 +16,7 @@ use super::{AddressList, write_private_file};
 /// The name of the certificate file in a daemon's data directory.
 pub const CERTIFICATE_FILE: &str = "certificate.pem";
 /// The prefix of the file's first line, which PEM parsers skip.
-const ADDRESS_PREFIX: &str = "address: ";
+pub(crate) const ADDRESS_PREFIX: &str = "address: ";
 /// The age at which a certificate is renewed.
 const RENEWAL_AGE: Span = Span::from_secs(30 * 24 * 3_600);
 

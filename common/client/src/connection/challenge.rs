@@ -115,7 +115,7 @@ mod tests {
             let response = response.replace("PROOF", &proof);
             stream.write_all(response.as_bytes()).await.unwrap();
         };
-        let address = Address { host: "127.0.0.1".to_owned(), port: resolved.port() };
+        let address = Address::parse(&resolved.to_string()).unwrap();
         let (verified, ()) = tokio::join!(verify_server(&address, &token), server);
         verified
     }

@@ -2,8 +2,11 @@
 
 mod address;
 mod address_list;
+mod api_token;
 mod certificate;
 mod challenge;
+mod channel;
+mod https;
 mod join;
 mod tls;
 mod token;
@@ -14,10 +17,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use address::{Address, DEFAULT_PORT};
+pub use address::{Address, DEFAULT_PORT, Scheme};
 pub use address_list::AddressList;
+pub use api_token::{API_TOKEN_PREFIX, ApiToken, no_api_token_error};
+pub(crate) use certificate::ADDRESS_PREFIX;
 pub use certificate::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate};
 pub use challenge::{CHALLENGE_HEADER, PROOF_HEADER};
+pub use channel::{Connection, authorized};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
@@ -27,20 +33,14 @@ use hyper_util::rt::TokioIo;
 pub use join::{JoinToken, MemberKey, join, renew_if_due};
 pub use tls::{SERVER_NAME, authority_hash, install_crypto_provider};
 pub use token::{
-    API_TOKEN_PREFIX, LocalToken, explicit_token_file, no_certificate_error, read_token_text,
-    runtime_directory, token_file,
+    LocalToken, explicit_token_file, no_certificate_error, read_token_text, runtime_directory,
+    token_file,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::ClientConfig;
-use tonic::service::Interceptor;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
-
-/// A channel whose every call carries the token, if there is one.
-pub type Connection = InterceptedService<Channel, Authorization>;
+use tonic::transport::{Channel, Endpoint, Uri};
 
 /// A header on responses that were forwarded from the leader, and on output uploads that ask to be
 /// forwarded.
@@ -66,24 +66,8 @@ pub enum Credentials {
     /// A certificate file, for TLS. It is reloaded for each connection, so a renewal needs no
     /// restart.
     Certificate(PathBuf),
-}
-
-/// Puts the token into the metadata of each call.
-#[derive(Clone)]
-pub struct Authorization(Option<LocalToken>);
-
-impl Interceptor for Authorization {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
-            request.metadata_mut().insert("authorization", token.as_header());
-        }
-        Ok(request)
-    }
-}
-
-/// Authorizes the calls over `channel`. A local run's socket needs no token.
-pub fn authorized(channel: Channel, token: Option<LocalToken>) -> Connection {
-    InterceptedService::new(channel, Authorization(token))
+    /// For an `https://` URL.
+    ApiToken(ApiToken),
 }
 
 /// A plaintext or TLS connection to a coordinator.
@@ -97,18 +81,18 @@ pub async fn connect(
     addresses: &AddressList,
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
-    let token = match credentials {
-        Credentials::Token(token) => Some(token.clone()),
-        Credentials::Certificate(_) => None,
-    };
-    let (first, target, credentials) = (addresses.first(), addresses.clone(), credentials.clone());
+    let (first, target, own) = (addresses.first(), addresses.clone(), credentials.clone());
     let connector = tower::service_fn(move |_| {
-        let (addresses, credentials) = (target.clone(), credentials.clone());
+        let (addresses, credentials) = (target.clone(), own.clone());
         async move { open_any(&addresses, &credentials).await.map(TokioIo::new) }
     });
     let channel = endpoint(&first)?.connect_with_connector(connector).await;
     let channel = channel.map_err(|error| transport_error(&first, &error))?;
-    Ok(authorized(channel, token))
+    Ok(match credentials {
+        Credentials::Token(token) => authorized(channel, Some(token.clone())),
+        Credentials::Certificate(_) => authorized(channel, None),
+        Credentials::ApiToken(token) => Connection::to_url(channel, first, token),
+    })
 }
 
 /// Connects to the leader if it can be reached, else to another coordinator, which forwards calls.
@@ -175,13 +159,16 @@ pub async fn discover_members(
     credentials: &Credentials,
     connection: Connection,
 ) -> Option<Address> {
+    // The token is only for its URL, and the coordinators behind it may be unreachable from here.
+    if matches!(credentials, Credentials::ApiToken(_)) {
+        return None;
+    }
     let result =
         ClusterServiceClient::new(connection).list_members(v1::ListMembersRequest {}).await;
     // A single coordinator lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
-    let is_usable = |address: &Address| match credentials {
-        Credentials::Token(_) => address.is_loopback(),
-        Credentials::Certificate(_) => true,
+    let is_usable = |address: &Address| {
+        address.is_loopback() || matches!(credentials, Credentials::Certificate(_))
     };
     let address = |member: &v1::Coordinator| {
         Address::parse(&member.address).ok().filter(|address| is_usable(address))
@@ -232,6 +219,7 @@ async fn open(address: &Address, credentials: &Credentials) -> Result<Box<dyn St
             certificate.claims.check_expiry(clock::wall())?;
             Ok(Box::new(tls::open(address, member_tls_config(address, certificate)?).await?))
         }
+        Credentials::ApiToken(_) => Ok(Box::new(https::open(address).await?)),
     }
 }
 
@@ -273,9 +261,16 @@ async fn join_channel(address: &Address, config: ClientConfig) -> Result<Channel
 }
 
 fn endpoint(address: &Address) -> Result<Endpoint, Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    // Our connectors do the TLS, so tonic must not see `https` here.
+    let direct = Address { scheme: Scheme::Direct, ..address.clone() };
+    let endpoint = Endpoint::from_shared(format!("http://{direct}"));
     let endpoint = endpoint.and_then(|endpoint| endpoint.user_agent(USER_AGENT));
-    let endpoint = endpoint.map_err(|error| transport_error(address, &error))?;
+    let mut endpoint = endpoint.map_err(|error| transport_error(address, &error))?;
+    if address.scheme == Scheme::Https {
+        // Proxies route by the scheme and the authority of a request.
+        let origin = address.to_string().parse::<Uri>();
+        endpoint = endpoint.origin(origin.map_err(|error| transport_error(address, &error))?);
+    }
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -302,7 +297,9 @@ fn connect_error(address: &Address, cause: &io::Error) -> Error {
     let error =
         Error::new(Code::Unreachable, format!("cannot connect to a coordinator at {address}"));
     let error = error.with_detail(describe_io_error(cause));
-    if address.is_loopback() {
+    if address.scheme == Scheme::Https {
+        error.with_help("check the URL, and that its server is running")
+    } else if address.is_loopback() {
         error.with_help(format!(
             "dagmar coordinator --data DIR --listen {address}    starts a coordinator"
         ))

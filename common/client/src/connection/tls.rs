@@ -32,6 +32,9 @@ use super::{Address, MemberCertificate, connect_error, unresponsive_error};
 /// it to nobody else, and addresses change.
 pub const SERVER_NAME: &str = "coordinator.dagmar";
 
+/// The ALPN name of HTTP/2, which gRPC requires.
+pub const HTTP2: &[u8] = b"h2";
+
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
@@ -78,22 +81,32 @@ pub fn config(
         }
         None => config.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![HTTP2.to_vec()];
     Ok(config)
 }
 
-/// Connects, or fails within five seconds.
+/// Connects to a coordinator by the name that its cluster's CA certifies.
 pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
+    let Ok(name) = ServerName::try_from(SERVER_NAME) else { unreachable!("a plain name") };
+    handshake(address, name, config, handshake_error).await
+}
+
+/// Connects, or fails within five seconds.
+pub async fn handshake(
+    address: &Address,
+    name: ServerName<'static>,
+    config: ClientConfig,
+    explain: fn(&Address, &io::Error) -> Error,
+) -> Result<TlsStream<TcpStream>, Error> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((&*address.host, address.port)));
     let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = connected.map_err(|error| connect_error(address, &error))?;
     // Otherwise each small message waits for the previous one to be acknowledged.
     stream.set_nodelay(true).map_err(|error| connect_error(address, &error))?;
-    let Ok(name) = ServerName::try_from(SERVER_NAME) else { unreachable!("a plain name") };
     let handshake =
         timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream));
     match handshake.await {
-        Ok(handshake) => handshake.map_err(|error| handshake_error(address, &error)),
+        Ok(handshake) => handshake.map_err(|error| explain(address, &error)),
         Err(_) => Err(unresponsive_error(address)),
     }
 }

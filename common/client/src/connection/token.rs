@@ -9,22 +9,19 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::codegen::http::HeaderValue;
 
-use super::{Address, connect_error};
+use super::{API_TOKEN_PREFIX, Address, connect_error};
 
 /// Names a token file, which takes precedence over the default location.
 const TOKEN_FILE_VARIABLE: &str = "DAGMAR_TOKEN_FILE";
-
-/// The prefix of API tokens, which clients send with HTTP calls.
-pub const API_TOKEN_PREFIX: &str = "dagmar-program";
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
 /// The bearer token of a coordinator's local callers.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LocalToken(MetadataValue<Ascii>);
+pub struct LocalToken(HeaderValue);
 
 impl fmt::Debug for LocalToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,12 +32,7 @@ impl fmt::Debug for LocalToken {
 impl LocalToken {
     /// A token of visible ASCII characters; None for anything else.
     pub fn new(text: &str) -> Option<LocalToken> {
-        let text = text.trim();
-        let is_token = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        let header = is_token.then(|| MetadataValue::try_from(format!("Bearer {text}")))?;
-        let mut header = header.ok()?;
-        header.set_sensitive(true);
-        Some(LocalToken(header))
+        bearer_header(text.trim()).map(LocalToken)
     }
 
     pub fn read(path: &Path) -> Result<LocalToken, Error> {
@@ -74,14 +66,14 @@ impl LocalToken {
             .with_help(format!("{TOKEN_FILE_VARIABLE}=FILE    for all commands")))
     }
 
-    pub(super) fn as_header(&self) -> MetadataValue<Ascii> {
+    pub(super) fn as_header(&self) -> HeaderValue {
         self.0.clone()
     }
 
     /// The response to a challenge, which only a holder of the token can compute. It covers the
     /// address that was called, so that an impostor cannot relay the challenge to the coordinator.
     pub fn proof(&self, challenge: &[u8], address: SocketAddr) -> String {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_encoded_bytes());
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         let mut context = hmac::Context::with_key(&key);
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         context.update(address.to_string().as_bytes());
@@ -92,7 +84,7 @@ impl LocalToken {
 
     /// Compares a call's header with this token, in constant time.
     pub fn matches(&self, theirs: &[u8]) -> bool {
-        let ours = self.0.as_encoded_bytes();
+        let ours = self.0.as_bytes();
         let differences = ours.iter().zip(theirs).fold(0, |sum, (a, b)| sum | (a ^ b));
         ours.len() == theirs.len() && differences == 0
     }
@@ -115,8 +107,31 @@ pub fn no_certificate_error(address: &Address) -> Error {
         )
 }
 
-/// The text of a token file; `-` means standard input, so that a token needs no file.
+/// The value of the `authorization` header; None unless the token is visible ASCII.
+pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
+    let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_token)?;
+    header.set_sensitive(true);
+    Some(header)
+}
+
+/// The text of a file with a local token or a join token.
 pub fn read_token_text(path: &Path) -> Result<String, Error> {
+    let text = read_text(path)?;
+    if text.starts_with(API_TOKEN_PREFIX) {
+        let message = format!("the token in {} is an API token", path.display());
+        return Err(Error::new(Code::Forbidden, message)
+            .with_detail("API tokens work only with an https:// URL, and not for workers")
+            .with_help("--on https://HOST    if the cluster has a public certificate")
+            .with_help(
+                "dagmar token create ROLE    without `--for`, on the coordinator's machine",
+            ));
+    }
+    Ok(text)
+}
+
+/// The text of a token file; `-` means standard input, so that a token needs no file.
+pub(super) fn read_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let read = if path == Path::new("-") {
         std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text)
@@ -124,17 +139,6 @@ pub fn read_token_text(path: &Path) -> Result<String, Error> {
         File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_string(&mut text))
     };
     read.map_err(|error| Error::storage("read", path, &error))?;
-    if text.starts_with(API_TOKEN_PREFIX) {
-        let message = format!("the token in {} is an API token for HTTP clients", path.display());
-        return Err(Error::new(Code::Forbidden, message)
-            .with_detail(
-                "the `dagmar` command authenticates with a certificate, which requires a join \
-                 token",
-            )
-            .with_help(
-                "dagmar token create ROLE    without `--for`, on the coordinator's machine",
-            ));
-    }
     Ok(text)
 }
 

@@ -31,7 +31,7 @@ fn external_ca() -> (String, Issuer<'static, KeyPair>) {
 /// Connects with a client certificate, and returns the member that the coordinator sees.
 async fn handshake(data_dir: &Path, client: &Path) -> Result<String, Error> {
     let authority = Arc::new(CertificateAuthority::open(data_dir).unwrap());
-    let tls = acceptor(data_dir, authority)?;
+    let tls = acceptor(data_dir, authority, None)?;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::parse(&listener.local_addr().unwrap().to_string()).unwrap();
     let accept = async {

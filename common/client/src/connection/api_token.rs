@@ -1,0 +1,98 @@
+//! API tokens: bearer tokens with a name and a role, for clusters at `https://` URLs.
+
+use std::fmt;
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::member::Role;
+use dagmar_common::time::WallTime;
+use tonic::codegen::http::HeaderValue;
+
+use super::Address;
+use super::token::{bearer_header, explicit_token_file, read_text};
+
+/// The prefix of API tokens.
+pub const API_TOKEN_PREFIX: &str = "dagmar-program";
+
+const TOKEN_VARIABLE: &str = "DAGMAR_TOKEN";
+const CREATE_HELP: &str = "dagmar token create ROLE --for NAME    as an admin of the cluster";
+
+/// A token from `dagmar token create --for`. Its claims are for display: only a coordinator can
+/// verify them.
+#[derive(Clone)]
+pub struct ApiToken {
+    text: String,
+    header: HeaderValue,
+    pub role: Role,
+    pub expires_at: WallTime,
+}
+
+impl fmt::Debug for ApiToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ApiToken")
+    }
+}
+
+impl ApiToken {
+    /// None for any other text. So the local token and join tokens, which cannot be revoked, are
+    /// never sent to a URL by mistake.
+    pub fn parse(text: &str) -> Option<ApiToken> {
+        let text = text.trim();
+        let [API_TOKEN_PREFIX, role, _, until, _] = text.splitn(5, '.').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        Some(ApiToken {
+            text: text.to_owned(),
+            header: bearer_header(text)?,
+            role: Role::parse(role)?,
+            expires_at: WallTime(until.parse().ok()?),
+        })
+    }
+
+    /// The token in the `explicit` file, else in `DAGMAR_TOKEN`, else in `DAGMAR_TOKEN_FILE`.
+    pub fn find(explicit: Option<&Path>) -> Result<Option<ApiToken>, Error> {
+        let variable = std::env::var(TOKEN_VARIABLE).ok();
+        let variable = variable.filter(|text| explicit.is_none() && !text.is_empty());
+        let (text, source) = match (variable, explicit_token_file(explicit)) {
+            (Some(text), _) => (text, TOKEN_VARIABLE.to_owned()),
+            (None, Some(path)) => (read_text(&path)?, path.display().to_string()),
+            (None, None) => return Ok(None),
+        };
+        ApiToken::parse(&text).map(Some).ok_or_else(|| {
+            Error::new(Code::Forbidden, format!("{source} does not contain an API token"))
+                .with_detail("join tokens and a coordinator's local token do not work with URLs")
+                .with_help(CREATE_HELP)
+        })
+    }
+
+    pub(crate) fn expose(&self) -> &str {
+        &self.text
+    }
+
+    pub(super) fn as_header(&self) -> HeaderValue {
+        self.header.clone()
+    }
+}
+
+/// The error for a caller that has a URL but no token.
+pub fn no_api_token_error(address: &Address) -> Error {
+    Error::new(Code::Forbidden, format!("no API token found for {address}"))
+        .with_help(CREATE_HELP)
+        .with_help(format!("export {TOKEN_VARIABLE}=TOKEN    or pass --token-file FILE"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_api_tokens_are_accepted() {
+        let token = ApiToken::parse("dagmar-program.viewer.1.2.anna@example.com.0f\n").unwrap();
+        assert_eq!((token.role, token.expires_at), (Role::Viewer, WallTime(2)));
+        assert_eq!(format!("{token:?}"), "ApiToken");
+        for other in ["0123abcd", "dagmar1.a.viewer.17.1.n.m", "dagmar-program.viewer.1", ""] {
+            assert!(ApiToken::parse(other).is_none(), "{other}");
+        }
+    }
+}

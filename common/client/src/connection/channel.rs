@@ -1,0 +1,55 @@
+//! The channel under every gRPC client.
+
+use std::task::{Context, Poll};
+
+use dagmar_proto::convert::to_status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{HeaderValue, Request, Response, header};
+use tonic::transport::{self, Channel};
+use tower::Service;
+
+use super::{Address, ApiToken, LocalToken, https};
+
+/// A channel whose every call carries the token, if there is one.
+#[derive(Clone)]
+pub struct Connection {
+    channel: Channel,
+    authorization: Option<HeaderValue>,
+    /// Set if a proxy may respond in place of a coordinator.
+    url: Option<Address>,
+}
+
+/// Authorizes the calls over `channel`. A local run's socket needs no token.
+pub fn authorized(channel: Channel, token: Option<LocalToken>) -> Connection {
+    Connection { channel, authorization: token.map(|token| token.as_header()), url: None }
+}
+
+impl Connection {
+    pub(super) fn to_url(channel: Channel, url: Address, token: &ApiToken) -> Connection {
+        Connection { channel, authorization: Some(token.as_header()), url: Some(url) }
+    }
+}
+
+impl Service<Request<Body>> for Connection {
+    type Response = Response<Body>;
+    type Error = transport::Error;
+    type Future = BoxFuture<Response<Body>, transport::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), transport::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        }
+        let (response, url) = (self.channel.call(request), self.url.clone());
+        Box::pin(async move {
+            let response = response.await?;
+            // Otherwise the proxy's error page would be decoded as a message.
+            let error = url.and_then(|url| https::proxy_error(&url, response.status()));
+            Ok(error.map_or(response, |error| to_status(&error).into_http()))
+        })
+    }
+}
