@@ -21,6 +21,7 @@ mod failover;
 mod fsync;
 mod full_disks;
 mod git;
+mod https;
 mod limits;
 mod make;
 mod mlflow;
