@@ -10,16 +10,17 @@ permissions:
 
 jobs:
   build:
+    strategy:
+      matrix:
+        arch: [x86_64, aarch64]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: deploy/packages/build
+      - run: rustup target add ${{ matrix.arch }}-unknown-linux-gnu
+      - run: deploy/packages/build --arch ${{ matrix.arch }}
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-${{ matrix.arch }}
           if-no-files-found: error
-          path: |
-            target/packages/dagmar
-            target/packages/*.deb
-            target/packages/*.whl
+          path: target/packages/${{ matrix.arch }}

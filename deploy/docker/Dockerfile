@@ -1,20 +1,22 @@
 # The coordinator and worker images. See `dagmar help deploy` for how to get the binary.
 FROM debian:12-slim AS system
-# CA certificates, for TLS connections to object stores.
-RUN [ -e /etc/ssl/certs/ca-certificates.crt ] || { \
-  apt-get update && apt-get install --yes --no-install-recommends ca-certificates && \
+# CA certificates, for TLS connections to object stores. The Helm chart calls Kubernetes with curl.
+RUN [ -e /etc/ssl/certs/ca-certificates.crt ] && [ -e /usr/bin/curl ] || { \
+  apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && \
   rm -r /var/lib/apt/lists; }
+
+# The paths of the C library depend on the architecture.
+FROM system AS libraries
+RUN mkdir /minimal && cp --parents --dereference --target-directory=/minimal /lib*/ld-linux-*.so.* \
+  /lib/*-linux-gnu/libc.so.6 \
+  /lib/*-linux-gnu/libdl.so.2 \
+  /lib/*-linux-gnu/libm.so.6 \
+  /lib/*-linux-gnu/libpthread.so.0 \
+  /lib/*-linux-gnu/libgcc_s.so.1
 
 # The coordinator starts no other programs: its image has only the binary and a C library.
 FROM scratch AS coordinator
-COPY --from=system /lib64/ld-linux-x86-64.so.2 /lib64/
-COPY --from=system \
-  /lib/x86_64-linux-gnu/libc.so.6 \
-  /lib/x86_64-linux-gnu/libdl.so.2 \
-  /lib/x86_64-linux-gnu/libm.so.6 \
-  /lib/x86_64-linux-gnu/libpthread.so.0 \
-  /lib/x86_64-linux-gnu/libgcc_s.so.1 \
-  /lib/x86_64-linux-gnu/
+COPY --from=libraries /minimal /
 COPY --from=system /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # An empty directory that belongs to the user of the daemon.
 COPY --from=system --chown=1000:1000 /mnt /data
