@@ -102,9 +102,7 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
     let refuse = |reason| Err(io::Error::other(format!("{} {reason}", cgroup.display())));
     let has_attribute = |name| rustix::fs::getxattr(cgroup, name, &mut [0; 8]).is_ok();
     let is_delegated = ["trusted.delegate", "user.delegate"].into_iter().any(has_attribute);
-    // Other users can write only where they may, but root could take what systemd manages.
-    let is_root = rustix::process::geteuid().is_root();
-    if is_root && Path::new("/run/systemd/system").exists() && !is_delegated {
+    if Path::new("/run/systemd/system").exists() && !is_delegated {
         return refuse("is not delegated; run the worker in a systemd unit with `Delegate=yes`");
     }
     let controllers = read("cgroup.controllers")?;

@@ -107,7 +107,9 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
                 )}
               </td>
             )}
-            <td class="muted wide-only">{ENFORCEMENT[worker.enforcement ?? "ENFORCEMENT_UNSPECIFIED"]}</td>
+            <td class="muted wide-only">
+              {ENFORCEMENT[worker.enforcement ?? "ENFORCEMENT_UNSPECIFIED"]}
+            </td>
             <td class="muted wide-only">{worker.binaryVersion}</td>
             <td class="muted wide-only">
               {formatRelative(0, parseDuration(worker.timeSinceContact) ?? 0)}

@@ -1,4 +1,13 @@
-import { Calendar, Cpu, MemoryStick, GitCommitHorizontal, ListChecks, LogOut, Server, Timer } from "lucide-preact";
+import {
+  Calendar,
+  Cpu,
+  GitCommitHorizontal,
+  ListChecks,
+  LogOut,
+  MemoryStick,
+  Server,
+  Timer,
+} from "lucide-preact";
 import { useLiveRun } from "@/api/live-run";
 import type { AttemptRecord } from "@/api/schema";
 import { Commit } from "@/components/Commit";
