@@ -3,7 +3,6 @@
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, wait_until};
 
 /// Collects messages until one of them contains `expected`.
