@@ -125,7 +125,9 @@ fn concurrently<R: Send>(
     work: impl Fn(&StoredSegment) -> R + Sync,
 ) -> Vec<R> {
     std::thread::scope(|scope| {
-        let spawn = |segment| std::thread::Builder::new().spawn_scoped(scope, || work(segment));
+        let work = &work;
+        let spawn =
+            |segment| std::thread::Builder::new().spawn_scoped(scope, move || work(segment));
         let threads = Vec::from_iter(segments.iter().map(spawn));
         let results = threads.into_iter().zip(segments).map(|(thread, segment)| match thread {
             Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),

@@ -1,9 +1,7 @@
 //! `exclusive` and `idempotent: false` trials, and workers that never come back: no lease ends
 //! early.
 
-use dagmar_common::ids::{
-    ClusterId, Fence, Incarnation, RunId, RunNo, Session, WorkerId, WorkerNo,
-};
+use dagmar_common::ids::{ClusterId, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::record::{AttemptStatus, RunStatus};

@@ -5,7 +5,7 @@ use dagmar_common::graph::{Graph, PollPolicy, StepArgument, Wait};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus};
-use dagmar_common::time::{Span, WallTime};
+use dagmar_common::time::Span;
 
 use super::builder::{Step, graph, task, wait};
 use super::harness::Harness;
