@@ -11,7 +11,7 @@ use crate::executor::trials::{TrialReport, spawn_failure_outcome};
 /// The reason why the supervisor was not asked to start a trial.
 pub enum StartRefusal {
     /// The trial can never start.
-    Failed(Outcome),
+    Failed(Box<Outcome>),
     /// The trial can start later or elsewhere; with the fault of this host, if there is one.
     Returned(Option<String>),
 }
@@ -34,7 +34,7 @@ impl StartRefusal {
 
     pub fn into_report(self, fence: Fence) -> TrialReport {
         match self {
-            StartRefusal::Failed(outcome) => TrialReport::Finished(outcome),
+            StartRefusal::Failed(outcome) => TrialReport::Finished(*outcome),
             StartRefusal::Returned(None) => TrialReport::Returned { fence, started: false },
             StartRefusal::Returned(Some(reason)) => TrialReport::StagingFailed { fence, reason },
         }
@@ -42,6 +42,6 @@ impl StartRefusal {
 
     pub fn permanent(fence: Fence, reason: &str, errno: Errno) -> StartRefusal {
         let text = format!("cannot start this step: {reason}");
-        StartRefusal::Failed(spawn_failure_outcome(fence, &text, errno.raw_os_error()))
+        StartRefusal::Failed(Box::new(spawn_failure_outcome(fence, &text, errno.raw_os_error())))
     }
 }
