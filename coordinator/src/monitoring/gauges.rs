@@ -15,6 +15,7 @@ use dagmar_coordinator_core::deployment::LatestResults;
 use dagmar_coordinator_core::query::{QueueClock, StateTotals, WorkerDemand};
 use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
+use dagmar_runs::overview::DeployedPipelines as _;
 
 use super::workers::{WorkerCondition, WorkerStatus};
 use super::{ClusterFacts, Monitor, READ_TIMEOUT, checks};

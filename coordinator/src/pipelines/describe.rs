@@ -168,7 +168,7 @@ impl DeployedPipelines for Pipelines {
         Ok(found.iter().map(|(name, pipeline)| self.summary(name, pipeline)).collect())
     }
 
-    pub(crate) fn start_error(&self, name: &str) -> Option<String> {
+    fn start_error(&self, name: &str) -> Option<String> {
         let launch_error = self.launch_errors().get(name).cloned();
         launch_error.or_else(|| self.objects.error_of(name))
     }
