@@ -24,7 +24,7 @@ pub fn export(project: &TestProject) {
 
 /// A run log without the names, times and locations that differ from run to run.
 pub fn normalize_run_log(mut record: Json) -> Json {
-    const VOLATILE_KEYS: [&str; 15] = [
+    const VOLATILE_KEYS: [&str; 16] = [
         "code_snapshot",
         "code_identity",
         "code_identities",
