@@ -137,7 +137,7 @@ impl StandaloneBackend {
     }
 
     /// The runs that have a live directory and have not ended.
-    fn unarchived(&self) -> Result<Vec<(RunId, Result<RunPresence, Error>)>, Error> {
+    fn unarchived(&self) -> Result<Vec<live_directory::ListedRun>, Error> {
         let mut runs = live_directory::list(&self.project)?;
         runs.retain(|(run, _)| !self.is_archived(run));
         Ok(runs)

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use crate::support::*;
+use crate::support::assertions::assert_success;
+use crate::support::cluster::Cluster;
+use crate::support::dev_cluster::DevCluster;
+use crate::support::project::{TestProject, wait_until};
 
 const PIPELINE: &str =
     "steps: {say: {command: 'echo said $DAGMAR_RUN; test $DAGMAR_ATTEMPT != 1'}}";

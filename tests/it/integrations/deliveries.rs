@@ -1,6 +1,5 @@
 //! Deliveries to other services: deadlines, and independence of each other and of the store.
 
-use std::fs;
 use std::net::TcpListener;
 
 use crate::integrations::destinations::{RecordingServer, SUCCEEDS, submit};
