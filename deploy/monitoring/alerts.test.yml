@@ -237,6 +237,18 @@ tests:
           - labels: '{alertname="DagmarSlowDisk", severity="warning", instance="c1"}'
             value: 1
 
+  - name: DagmarHistoryIncomplete
+    interval: 1m
+    input_series:
+      - series: 'dagmar_healthy{daemon="coordinator", check="history", instance="c1"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="DagmarHistoryIncomplete", severity="warning", daemon="coordinator", check="history", instance="c1"}'
+            value: 1
+
   - name: DagmarClockSkew
     interval: 1m
     input_series:

@@ -213,6 +213,14 @@ groups:
           summary: "Finished runs are not being archived fast enough"
           runbook: docs/operations/runbook.md#dagmararchivebacklog
 
+      - alert: DagmarHistoryIncomplete
+        expr: dagmar_healthy{daemon="coordinator", check="history"} == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Coordinator {{ $labels.instance }} cannot read some finished runs"
+          runbook: docs/operations/runbook.md#dagmarhistoryincomplete
+
   - name: dagmar-load
     rules:
       - alert: DagmarSlowCommits

@@ -155,7 +155,7 @@ class Cluster:
         def leader():
             for coordinator in self.coordinators:
                 self.address = coordinator["address"]
-                if self.metric("dagmar_leader"):
+                if self.metric("dagmar_raft_is_leader"):
                     return True
             return False
 

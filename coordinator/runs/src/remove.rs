@@ -78,7 +78,7 @@ fn add_footprint(
 }
 
 /// Deletes the candidates that no other run references or is about to reference. Returns the number
-/// of unreferenced ones that had to be retained.
+/// that had to be retained although they may be unreferenced.
 fn delete_blobs_of(
     backend: &impl RunBackend,
     removed: &BTreeSet<RunId>,
@@ -93,11 +93,11 @@ fn delete_blobs_of(
         })?;
         // Read before the scan: a run that has ended by now has recorded all of its blobs.
         let live_since = oldest_live_submission(&backend.live_outlines()?);
-        candidates = unreferenced(backend, candidates, removed)?;
         // A worker that finds a blob in a shared store relies on it without telling anybody.
         if live_since.is_some() && backend.has_shared_store() {
             break;
         }
+        candidates = unreferenced(backend, candidates, removed)?;
         let mut is_stale = false;
         for batch in Vec::from_iter(candidates.clone()).chunks(BATCH_BLOBS) {
             backend.block_submissions(&mut |count| {

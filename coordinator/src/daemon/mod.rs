@@ -182,7 +182,7 @@ fn run_daemon(
     let (live, destinations) = (coordinator.live_runs(output.clone()), run_sinks.destinations());
     let backend = ClusterBackend::new(
         live.clone(),
-        history,
+        history.clone(),
         blobs.clone(),
         output.clone(),
         backups.clone(),
@@ -213,6 +213,7 @@ fn run_daemon(
         data_dir: data_dir.to_owned(),
         roster,
         backups,
+        history,
         pipelines: pipelines.clone(),
     };
     let monitor = Monitor::start(subjects, recorder, runtime.handle())?;

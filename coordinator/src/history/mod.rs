@@ -122,6 +122,16 @@ impl ClusterHistory {
         (self.0.is_leader)()
     }
 
+    /// Set while the index is being rebuilt.
+    pub fn rebuild_error(&self) -> Option<Error> {
+        self.0.rounds.rebuild_error()
+    }
+
+    /// Why the index lacks some of the runs in the store.
+    pub fn health_error(&self) -> Option<Error> {
+        self.0.rounds.health_error()
+    }
+
     /// The output of a run, from this coordinator's copies or else from the history.
     pub fn output_of(&self, run: &RunId) -> Arc<dyn LogReader> {
         Arc::new(output::RunOutputReader::new(self.clone(), run.clone()))

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::record::display::format_count;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::history::segment_index::{SegmentContents, StoredSegment};
@@ -53,10 +54,7 @@ impl Rounds {
         let waited = self.finished.wait_timeout_while(status, timeout, is_pending);
         let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if let Some(percent) = status.rebuilt {
-            let message = format!("the index of finished runs is being rebuilt: {percent}% done");
-            return Err(Error::new(Code::Busy, message)
-                .with_detail("live runs continue, and due runs start when it is complete")
-                .with_help("try again in a few minutes"));
+            return Err(rebuilding_error(percent));
         }
         match &status.error {
             Some(error) => Err(error.clone()),
@@ -68,6 +66,24 @@ impl Rounds {
 
     pub fn is_failing(&self) -> bool {
         self.status().error.is_some()
+    }
+
+    pub fn rebuild_error(&self) -> Option<Error> {
+        self.status().rebuilt.map(rebuilding_error)
+    }
+
+    /// Why the index lacks some of the runs in the store.
+    pub fn health_error(&self) -> Option<Error> {
+        let status = self.status();
+        let unreadable = status.unreadable.first().map(|first| {
+            let count = format_count(status.unreadable.len() as u64, "object");
+            Error::new(Code::Damaged, format!("{count} with finished runs cannot be read"))
+                .with_detail(&first.message)
+                .with_help(
+                    "restore the object from an earlier version, or delete it to give up its runs",
+                )
+        });
+        status.rebuilt.map(rebuilding_error).or(status.error.clone()).or(unreadable)
     }
 
     pub fn unreadable(&self) -> Vec<UnreadableArchive> {
@@ -110,6 +126,12 @@ impl Rounds {
     fn status(&self) -> MutexGuard<'_, Status> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn rebuilding_error(percent: u64) -> Error {
+    Error::new(Code::Busy, format!("the index of finished runs is being rebuilt: {percent}% done"))
+        .with_detail("live runs continue, and due runs start when it is complete")
+        .with_help("try again in a few minutes")
 }
 
 /// Serves until the history is dropped.

@@ -20,6 +20,7 @@ const CONSISTENCY: Check = Check::advisory("consistency", "the coordinators' sta
 const CLOCK: Check = Check::advisory("clock", "the clock differs from the majority's");
 const BACKUP: Check = Check::advisory("backup", "the latest backup is too old");
 const ARCHIVE: Check = Check::advisory("archive", "finished runs wait to be archived");
+const HISTORY: Check = Check::advisory("history", "the index of finished runs is incomplete");
 const WORKERS: Check = Check::advisory("workers", "a worker is lost or unhealthy");
 
 /// Backups are 5 to 30 seconds apart.
@@ -38,6 +39,7 @@ pub struct Observation {
     pub disk_error: Option<Error>,
     /// None without a shared store.
     pub store_error: Option<Option<Error>>,
+    pub history_error: Option<Error>,
     /// None unless this coordinator writes backups.
     pub backup_age: Option<Span>,
     /// None for a coordinator without peers.
@@ -59,6 +61,7 @@ impl Observation {
         let mut results = vec![
             LEADER.with_error(self.cluster.is_none().then(|| self.leader_error())),
             DISK.with_error(self.disk_error.clone()),
+            HISTORY.with_error(self.history_error.clone()),
         ];
         results.extend(self.store_error.clone().map(|error| STORE.with_error(error)));
         if let Some(peers) = &self.peers {

@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 use self::checks::Observation;
 use self::workers::{WorkerLog, WorkerStatus};
 use crate::free_space;
+use crate::history::ClusterHistory;
 use crate::pipelines::Pipelines;
 use crate::quarantine::Quarantine;
 use crate::raft::backup::Backups;
@@ -43,6 +44,7 @@ pub struct Subjects {
     pub roster: Option<Arc<Roster>>,
     /// None without a shared store.
     pub backups: Option<Arc<Backups>>,
+    pub history: ClusterHistory,
     pub pipelines: Arc<Pipelines>,
 }
 
@@ -134,13 +136,14 @@ impl Monitor {
     }
 
     fn observe(&self, cluster: Option<ClusterFacts>) -> Observation {
-        let Subjects { data_dir, roster, backups, .. } = &self.subjects;
+        let Subjects { data_dir, roster, backups, history, .. } = &self.subjects;
         Observation {
             now: clock::wall(),
             is_leader: self.leader() == LeaderLocation::Local,
             cluster,
             disk_error: free_space::check(data_dir).err(),
             store_error: backups.as_ref().map(|_| self.store_error().clone()),
+            history_error: history.health_error(),
             backup_age: backups.as_ref().and_then(|backups| backups.age()),
             peers: roster.as_deref().map(checks::PeerFacts::of),
         }
@@ -158,7 +161,9 @@ impl Monitor {
                 Err(_) => store.check().await.err(),
             };
             if let Some(roster) = &self.subjects.roster {
-                roster.set_store_error(failure.as_ref().map(|error| error.message.clone()));
+                // A coordinator that is rebuilding its index should not lead either.
+                let obstacle = failure.clone().or_else(|| self.subjects.history.rebuild_error());
+                roster.set_store_error(obstacle.map(|error| error.message));
             }
             *self.store_error() = failure;
             tokio::time::sleep(STORE_CHECK_INTERVAL).await;
