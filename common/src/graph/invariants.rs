@@ -348,8 +348,9 @@ pub fn is_env_name(name: &str) -> bool {
 /// engine knows the exact rules.
 pub fn is_image(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
+    let is_path = name.starts_with(['/', '.']) && name.ends_with(".sif");
     name.len() <= IMAGE_BYTES_MAX
-        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && (is_path || name.starts_with(|first: char| first.is_ascii_alphanumeric()))
         && name.chars().all(is_allowed)
 }
 
