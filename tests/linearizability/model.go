@@ -44,7 +44,7 @@ type outcome string
 const (
 	ok        outcome = "ok"
 	notFound  outcome = "NOT_FOUND"
-	nameTaken outcome = "RUN_ID_TAKEN"
+	nameTaken outcome = "ALREADY_EXISTS"
 	hasEnded  outcome = "RUN_ENDED"
 	// The request may take effect at any later time, or never.
 	unknown outcome = "unknown"
