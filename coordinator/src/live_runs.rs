@@ -107,6 +107,12 @@ impl LiveRuns {
         check_reply(self.propose_with_retries(command)?)
     }
 
+    /// Proposes a command that has no request id. If a change of leader loses the reply, a second
+    /// attempt could apply it twice, or be refused because of the first.
+    pub(crate) fn propose_once(&self, command: Command) -> Result<Reply, Error> {
+        self.handle.propose(command).map_err(|stopped| self.stopped_error(stopped))
+    }
+
     /// Proposes commands that share an entry of the log.
     pub(crate) fn propose_batch(&self, commands: &[Command]) -> Result<(), Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
@@ -301,6 +307,10 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_detail(reason)
                 .with_help("try again when the run has ended")
         }
+        Refusal::NotAwaitingApproval => {
+            Error::new(Code::NotFound, "the step is no longer waiting for approval")
+        }
+        Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
         Refusal::NotStaged | Refusal::StagingFull | Refusal::StaleHistory => {
             Error::new(Code::Busy, "too many concurrent submissions; try again later")
         }

@@ -78,6 +78,11 @@ pub enum Refusal {
         path: String,
         reason: String,
     },
+    /// The step was decided or cancelled after the approval was read.
+    NotAwaitingApproval,
+    NoSuchPool {
+        name: String,
+    },
     NotStaged,
     StagingFull,
     /// The request id was used before with other content.

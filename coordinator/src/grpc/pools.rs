@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::pool::{self, PoolId, PoolOccupancy};
+use dagmar_common::pool::{self, PoolOccupancy};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::PoolView;
@@ -13,7 +13,7 @@ use dagmar_proto::v1::pool_service_server::{PoolService, PoolServiceServer};
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
-use crate::live_runs::LiveRuns;
+use crate::live_runs::{LiveRuns, check_reply};
 
 pub struct PoolGrpc {
     pools: Arc<dyn dagmar_api::PoolService>,
@@ -58,7 +58,9 @@ impl PoolService for PoolGrpc {
 impl dagmar_api::PoolService for LiveRuns {
     fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
         pool::check_name(name)?;
-        self.propose(&Command::SetPool { name: name.to_owned(), size: Some(size) }).map(drop)
+        check_reply(
+            self.propose_once(Command::SetPool { name: name.to_owned(), size: Some(size) })?,
+        )
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
@@ -66,10 +68,8 @@ impl dagmar_api::PoolService for LiveRuns {
     }
 
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
-        let id = PoolId::pool(name);
-        let size = self.read(move |state| state.pool_occupancy(&id).size)?;
-        size.ok_or_else(|| pool::not_found(name))?;
-        self.propose(&Command::SetPool { name: name.to_owned(), size: None }).map(drop)
+        pool::check_name(name).map_err(|_| pool::not_found(name))?;
+        check_reply(self.propose_once(Command::SetPool { name: name.to_owned(), size: None })?)
     }
 }
 

@@ -342,11 +342,10 @@ impl RunAccess for LiveRuns {
                 comment: comment.clone(),
                 decided_at: clock::wall(),
             });
-            let reply =
-                self.handle.propose(command).map_err(|stopped| self.stopped_error(stopped))?;
-            // Dropped: somebody else responded first, or a change of leader lost the response.
-            if reply != Reply::Dropped {
-                return Ok(approval.path);
+            match self.propose_once(command)? {
+                // Somebody else responded first. Another look finds what to report.
+                Reply::Refused(Refusal::NotAwaitingApproval) => {}
+                reply => return check_reply(reply).map(|()| approval.path),
             }
         }
         Err(leader_changed_error())

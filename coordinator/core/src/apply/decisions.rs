@@ -6,7 +6,7 @@ use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::value::Value;
 
 use crate::command::{NodeDecision, Payload, StagedPart};
-use crate::effect::{ApplyOutput, Reply};
+use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::graph::GeneratedSection;
@@ -32,7 +32,11 @@ impl State {
                 // It would take up the space for submissions until it expires.
                 self.staging.payloads.remove(digest);
             }
-            return Reply::Dropped;
+            return match decision {
+                // A user must be able to tell this from a reply that a change of leader has lost.
+                NodeDecision::Approval(_) => Reply::Refused(Refusal::NotAwaitingApproval),
+                _ => Reply::Dropped,
+            };
         };
         // Another run may have taken a staged payload. With `True`, the node then asks again.
         let result = match decision {

@@ -14,7 +14,7 @@ mod worker_loss;
 mod workers;
 
 use crate::command::{Command, CommandBatch, LogPosition};
-use crate::effect::{ApplyOutput, Reply};
+use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
 use crate::state::node::NONE;
@@ -90,6 +90,9 @@ impl State {
             Command::Hello(hello) => {
                 self.scheduler.pools.are_external |= hello.enforces_pools;
                 self.on_hello(entry, hello, out)
+            }
+            Command::SetPool { name, size: None } if !self.scheduler.has_pool(&name) => {
+                Reply::Refused(Refusal::NoSuchPool { name })
             }
             Command::SetPool { name, size } => {
                 self.scheduler.set_pool(name, size);

@@ -114,6 +114,10 @@ impl Scheduler {
         self.rescan(&pool);
     }
 
+    pub fn has_pool(&self, name: &str) -> bool {
+        self.pools.sizes.contains_key(name)
+    }
+
     fn usage_of(&mut self, class: u32) -> Option<&mut PoolUsage> {
         let pool = self.classes[class as usize].pool.clone()?;
         Some(self.pools.usage.entry(pool).or_default())

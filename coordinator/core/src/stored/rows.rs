@@ -677,6 +677,8 @@ impl Pack for Refusal {
             Refusal::RunEnded { run, status } => (2_u8, (run.clone(), *status)).pack(writer),
             Refusal::InvalidGraph { reason } => (3_u8, reason.clone()).pack(writer),
             Refusal::InvalidParameters { reason } => (4_u8, reason.clone()).pack(writer),
+            Refusal::NotAwaitingApproval => writer.varint(14),
+            Refusal::NoSuchPool { name } => (13_u8, name.clone()).pack(writer),
             Refusal::NotStaged => writer.varint(5),
             Refusal::StagingFull => writer.varint(6),
             Refusal::RequestReused => writer.varint(7),
@@ -700,6 +702,8 @@ impl Pack for Refusal {
             }
             3 => Refusal::InvalidGraph { reason: Pack::unpack(reader)? },
             4 => Refusal::InvalidParameters { reason: Pack::unpack(reader)? },
+            14 => Refusal::NotAwaitingApproval,
+            13 => Refusal::NoSuchPool { name: Pack::unpack(reader)? },
             5 => Refusal::NotStaged,
             6 => Refusal::StagingFull,
             7 => Refusal::RequestReused,

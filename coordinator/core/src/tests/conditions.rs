@@ -294,7 +294,8 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
                 let late = open[0].decision_command(decision(!is_approved, "late"));
                 let replies = harness
                     .apply(vec![open[0].decision_command(decision(is_approved, text)), late]);
-                assert_eq!(replies, [Reply::Done, Reply::Dropped], "the first decision wins");
+                let refused = Reply::Refused(crate::effect::Refusal::NotAwaitingApproval);
+                assert_eq!(replies, [Reply::Done, refused], "the first decision wins");
             }
             None => harness.cancel(run),
         }

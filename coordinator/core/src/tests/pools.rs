@@ -9,6 +9,7 @@ use super::exclusive::{advance, next_incarnation};
 use super::harness::Harness;
 use super::reacquire::{lose_worker, reconnect};
 use crate::command::Command;
+use crate::effect::{Refusal, Reply};
 use crate::query::WaitReason;
 
 fn set_pool(harness: &mut Harness, size: Option<u32>) {
@@ -19,6 +20,15 @@ fn set_pool(harness: &mut Harness, size: Option<u32>) {
 fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
     let (used, holders) = (holders.len() as u32, holders.iter().map(|it| it.to_string()).collect());
     WaitReason::Pool { pool, attempt: 1, occupancy: Some(PoolOccupancy { size, used, holders }) }
+}
+
+#[test]
+fn only_one_of_two_removals_succeeds() {
+    let mut harness = Harness::new(1);
+    set_pool(&mut harness, Some(1));
+    let remove = Command::SetPool { name: "db".into(), size: None };
+    let refused = Reply::Refused(Refusal::NoSuchPool { name: "db".into() });
+    assert_eq!(harness.apply(vec![remove.clone(), remove]), [Reply::Done, refused]);
 }
 
 #[test]
