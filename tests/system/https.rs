@@ -64,8 +64,9 @@ impl User {
         user.terminal.save("report.yaml", REPORT);
         user.terminal.save(".trust/ca-certificates.crt", &authority.root);
         user.run(&format!(
-            "unset SSL_CERT_DIR CURL_CA_BUNDLE XDG_CONFIG_HOME
-             export url={} no_proxy=localhost SSL_CERT_FILE=$PWD/.trust/ca-certificates.crt",
+            "export url={} no_proxy=localhost XDG_CONFIG_HOME=$HOME/.config
+             export SSL_CERT_FILE=$PWD/.trust/ca-certificates.crt
+             export CURL_CA_BUNDLE=$SSL_CERT_FILE",
             user.url
         ));
         user
@@ -298,7 +299,7 @@ fn a_coordinator_serves_a_public_certificate_beside_its_own() {
     );
 
     // Without SSL_CERT_FILE, the system's roots decide.
-    let with_system_roots = "env -u SSL_CERT_FILE dagmar ls --on prod";
+    let with_system_roots = "env -u SSL_CERT_FILE -u SSL_CERT_DIR dagmar ls --on prod";
     user.assert_fails(with_system_roots, "is not trusted");
     user.run(&format!(
         "unshare -m sh -ec 'mount --bind .trust /etc/ssl/certs; {with_system_roots}'"
