@@ -60,11 +60,13 @@ export interface UnaryMethods {
     "AccessService/RemoveMember": { request: RemoveMemberRequest; response: RemoveMemberResponse };
     "AccessService/CreateToken": { request: CreateTokenRequest; response: CreateTokenResponse };
     "ClusterService/GetStatus": { request: GetStatusRequest; response: GetStatusResponse };
+    "ClusterService/GetHealth": { request: GetHealthRequest; response: GetHealthResponse };
     "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
     "ClusterService/TransferLeadership": { request: TransferLeadershipRequest; response: TransferLeadershipResponse };
     "ClusterService/RemoveCoordinator": { request: RemoveCoordinatorRequest; response: RemoveCoordinatorResponse };
     "PeerService/Handshake": { request: HandshakeRequest; response: HandshakeResponse };
     "PeerService/AddLearner": { request: AddLearnerRequest; response: AddLearnerResponse };
+    "PeerService/ReportFailure": { request: ReportFailureRequest; response: ReportFailureResponse };
     "WebService/GetSession": { request: GetSessionRequest; response: GetSessionResponse };
     "WebService/CreateArtifactUrl": { request: CreateArtifactUrlRequest; response: CreateArtifactUrlResponse };
 }
@@ -218,6 +220,8 @@ export interface components {
             grantIndex?: number;
             /** @description The index of the Raft log entry that recorded the outcome. */
             recordIndex?: number;
+            /** @description Absent until the attempt has ended, and if nothing was measured, as for a cache hit. */
+            usage?: components["schemas"]["ResourceUsage"];
         };
         /**
          * @description Status of an attempt.
@@ -395,6 +399,11 @@ export interface components {
             /** @description Why the coordinator cannot use the shared store; empty if it can. */
             storeError?: string;
         };
+        /**
+         * @description The cause of a fatal error of a coordinator.
+         * @enum {string}
+         */
+        CoordinatorFailure: "COORDINATOR_FAILURE_UNSPECIFIED" | "COORDINATOR_FAILURE_DISK" | "COORDINATOR_FAILURE_DAMAGED_LOG" | "COORDINATOR_FAILURE_DIVERGED" | "COORDINATOR_FAILURE_UNREADABLE_LOG";
         CreateArtifactUrlRequest: {
             selector?: components["schemas"]["ArtifactSelector"];
             /** @description Lets a browser display images, SVG and HTML in a sandbox. By default it saves the file. */
@@ -578,6 +587,26 @@ export interface components {
          * @enum {string}
          */
         EdgeKind: "EDGE_KIND_UNSPECIFIED" | "EDGE_KIND_NEXT" | "EDGE_KIND_ON_FAILURE" | "EDGE_KIND_NEEDS" | "EDGE_KIND_STATE";
+        /**
+         * @description How a worker enforces the limits on the memory and the processes of steps.
+         * @enum {string}
+         */
+        Enforcement: "ENFORCEMENT_UNSPECIFIED" | "ENFORCEMENT_WATCHDOG" | "ENFORCEMENT_CGROUP_V1" | "ENFORCEMENT_CGROUP_V2";
+        /** @description A structured error. */
+        Error: {
+            /** @description Stable error code: 702 is `E0702`. */
+            code?: number;
+            /** @description The name of the code, such as `NOT_FOUND`. */
+            reason?: string;
+            /** @description What went wrong, in one sentence. Human-readable, not for parsing. */
+            message?: string;
+            /** @description Where it happened: `file:line:column`, a run or a step. */
+            location?: string;
+            /** @description Causes, one line each. */
+            details?: string[];
+            /** @description Commands to try next, one line each. */
+            help?: string[];
+        };
         EstimateEndTimeRequest: {
             runId?: string;
         };
@@ -631,6 +660,10 @@ export interface components {
             invalidOutput?: boolean;
             /** @description The process ran out of memory. */
             outOfMemory?: boolean;
+            /** @description The attempt started more processes and threads than its worker allows. */
+            processLimit?: boolean;
+            /** @description The attempt's files filled the disk of its worker. */
+            outOfDisk?: boolean;
         };
         ExplainRunRequest: {
             runId?: string;
@@ -747,6 +780,14 @@ export interface components {
             /** @description Groups precede their contents. */
             nodes?: components["schemas"]["DiagramNode"][];
             edges?: components["schemas"]["DiagramEdge"][];
+        };
+        GetHealthRequest: {
+            /** @description Whether to leave out the coordinators other than the one that responds. */
+            localOnly?: boolean;
+        };
+        GetHealthResponse: {
+            /** @description The results of all coordinators that could be reached. The others fail the check `peers`. */
+            checks?: components["schemas"]["HealthCheck"][];
         };
         GetLineageRequest: {
             /** @description The SHA-256 of a file or directory, or a prefix of at least 6 hexadecimal digits. It may be empty if `forward` and `path` are set. */
@@ -1034,6 +1075,17 @@ export interface components {
             clockMicros?: number;
             /** @description The highest rule level that its binary supports. */
             ruleLevel?: number;
+        };
+        /** @description The result of one health check on one coordinator. */
+        HealthCheck: {
+            /** @description The name of the check, as in the metric `dagmar_healthy`. */
+            name?: string;
+            /** @description The address of the coordinator; empty for a single coordinator. */
+            coordinator?: string;
+            /** @description Whether the coordinator is ready only while this check passes. */
+            isRequired?: boolean;
+            /** @description Unset if the check has passed. */
+            error?: components["schemas"]["Error"];
         };
         /** @description The digests that identify one container image. */
         ImageDigests: {
@@ -1795,6 +1847,11 @@ export interface components {
             /** @description False if steps may also have written any other file in which the next snapshot differs. */
             hasAllWrites?: boolean;
         };
+        ReportFailureRequest: {
+            replicaId?: number;
+            cause?: components["schemas"]["CoordinatorFailure"];
+        };
+        ReportFailureResponse: Record<string, never>;
         ReproduceRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
             requestId?: string;
@@ -1872,6 +1929,20 @@ export interface components {
         ResourceAmount: {
             name?: string;
             amount?: number;
+        };
+        /** @description What the processes of an attempt used, beside what it had requested. */
+        ResourceUsage: {
+            /**
+             * @description In user and in kernel mode, on all CPUs together.
+             * @example 1.5s
+             */
+            cpuTime?: string;
+            /** @description The most resident memory at any time. */
+            peakMemoryBytes?: number;
+            /** @description In thousandths of a CPU. */
+            requestedCpuMillis?: number;
+            /** @description 0 without a request. After an out-of-memory failure, this is more than the step's `memory`. */
+            requestedMemoryBytes?: number;
         };
         ResumeRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -2527,6 +2598,8 @@ export interface components {
              * @example 1.5s
              */
             lostAfter?: string;
+            /** @description How it enforces the limits of steps. */
+            enforcement?: components["schemas"]["Enforcement"];
         };
     };
     responses: never;
@@ -2565,6 +2638,7 @@ export type CodeIdentity = components['schemas']['CodeIdentity'];
 export type CollectGarbageRequest = components['schemas']['CollectGarbageRequest'];
 export type CollectGarbageResponse = components['schemas']['CollectGarbageResponse'];
 export type Coordinator = components['schemas']['Coordinator'];
+export type CoordinatorFailure = components['schemas']['CoordinatorFailure'];
 export type CreateArtifactUrlRequest = components['schemas']['CreateArtifactUrlRequest'];
 export type CreateArtifactUrlResponse = components['schemas']['CreateArtifactUrlResponse'];
 export type CreateBackfillRequest = components['schemas']['CreateBackfillRequest'];
@@ -2584,6 +2658,8 @@ export type Digest = components['schemas']['Digest'];
 export type DrainWorkerRequest = components['schemas']['DrainWorkerRequest'];
 export type DrainWorkerResponse = components['schemas']['DrainWorkerResponse'];
 export type EdgeKind = components['schemas']['EdgeKind'];
+export type Enforcement = components['schemas']['Enforcement'];
+export type Error = components['schemas']['Error'];
 export type EstimateEndTimeRequest = components['schemas']['EstimateEndTimeRequest'];
 export type EstimateEndTimeResponse = components['schemas']['EstimateEndTimeResponse'];
 export type ExecutorConfig = components['schemas']['ExecutorConfig'];
@@ -2611,6 +2687,8 @@ export type GetCheckpointRequest = components['schemas']['GetCheckpointRequest']
 export type GetCheckpointResponse = components['schemas']['GetCheckpointResponse'];
 export type GetDiagramRequest = components['schemas']['GetDiagramRequest'];
 export type GetDiagramResponse = components['schemas']['GetDiagramResponse'];
+export type GetHealthRequest = components['schemas']['GetHealthRequest'];
+export type GetHealthResponse = components['schemas']['GetHealthResponse'];
 export type GetLineageRequest = components['schemas']['GetLineageRequest'];
 export type GetLineageResponse = components['schemas']['GetLineageResponse'];
 export type GetMetricsRequest = components['schemas']['GetMetricsRequest'];
@@ -2642,6 +2720,7 @@ export type GetUploadOffsetRequest = components['schemas']['GetUploadOffsetReque
 export type GetUploadOffsetResponse = components['schemas']['GetUploadOffsetResponse'];
 export type HandshakeRequest = components['schemas']['HandshakeRequest'];
 export type HandshakeResponse = components['schemas']['HandshakeResponse'];
+export type HealthCheck = components['schemas']['HealthCheck'];
 export type ImageDigests = components['schemas']['ImageDigests'];
 export type Item = components['schemas']['Item'];
 export type JoinRequest = components['schemas']['JoinRequest'];
@@ -2733,6 +2812,8 @@ export type RenewCertificateRequest = components['schemas']['RenewCertificateReq
 export type RenewCertificateResponse = components['schemas']['RenewCertificateResponse'];
 export type RepeatedFrames = components['schemas']['RepeatedFrames'];
 export type ReplacedSnapshot = components['schemas']['ReplacedSnapshot'];
+export type ReportFailureRequest = components['schemas']['ReportFailureRequest'];
+export type ReportFailureResponse = components['schemas']['ReportFailureResponse'];
 export type ReproduceRunRequest = components['schemas']['ReproduceRunRequest'];
 export type ReproduceRunResponse = components['schemas']['ReproduceRunResponse'];
 export type ReproducedOutput = components['schemas']['ReproducedOutput'];
@@ -2743,6 +2824,7 @@ export type ReproductionVerdict = components['schemas']['ReproductionVerdict'];
 export type ResolveRunRequest = components['schemas']['ResolveRunRequest'];
 export type ResolveRunResponse = components['schemas']['ResolveRunResponse'];
 export type ResourceAmount = components['schemas']['ResourceAmount'];
+export type ResourceUsage = components['schemas']['ResourceUsage'];
 export type ResumeRunRequest = components['schemas']['ResumeRunRequest'];
 export type ResumeRunResponse = components['schemas']['ResumeRunResponse'];
 export type RetentionPolicy = components['schemas']['RetentionPolicy'];

@@ -1,1 +1,0 @@
-import{F as e,Jt as t,Kt as n,jt as r,mr as i,or as a}from"./index-D3v54ggC.js";function o({artifact:r,isTruncated:o,grows:c,children:l}){return a(i,{children:[a(n,{label:`Preview of ${r.path}`,class:t(e.viewport,c&&e.grows),children:l}),o&&a(s,{})]})}var s=()=>a(r,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
