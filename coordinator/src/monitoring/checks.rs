@@ -1,7 +1,7 @@
 //! The health checks of a coordinator, as a function of what it has observed.
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::record::display::{format_count, format_span};
+use dagmar_common::record::display::{format_count, format_span_short};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::query::ArchiveBacklog;
 use dagmar_monitoring::{Check, CheckResult};
@@ -148,7 +148,7 @@ impl PeerFacts {
         let direction = if now > agreed { "ahead of" } else { "behind" };
         (skew > CLOCK_SKEW_MAX).then(|| {
             Error::new(Code::Usage, format!("the clock is {direction} the other coordinators"))
-                .with_detail(format!("it differs by {}", format_span(skew)))
+                .with_detail(format!("it differs by {}", format_span_short(skew)))
                 .with_help("timedatectl set-ntp true")
         })
     }
@@ -157,7 +157,7 @@ impl PeerFacts {
 fn backup_error(age: Span) -> Option<Error> {
     (age > BACKUP_AGE_MAX).then(|| {
         Error::new(Code::Storage, BACKUP.problem)
-            .with_detail(format!("a restore would lose the last {}", format_span(age)))
+            .with_detail(format!("a restore would lose the last {}", format_span_short(age)))
             .with_help("check that the store accepts writes, and that the leader is not overloaded")
     })
 }
@@ -167,7 +167,10 @@ fn backlog_error(backlog: ArchiveBacklog, now: WallTime) -> Option<Error> {
     (age > BACKLOG_AGE_MAX).then(|| {
         let runs = format_count(backlog.runs, "run");
         Error::new(Code::Busy, ARCHIVE.problem)
-            .with_detail(format!("{runs}, of which the oldest ended {} ago", format_span(age)))
+            .with_detail(format!(
+                "{runs}, of which the oldest ended {} ago",
+                format_span_short(age)
+            ))
             .with_help("check the store, and the leader's disk and CPU load")
     })
 }
