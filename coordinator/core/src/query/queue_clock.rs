@@ -111,7 +111,8 @@ mod tests {
             clock.on_applied(&harness.state, &harness.applied.effects, WallTime(0), report);
             clock.waiting_since(&harness.state).map(|time| time.0 / 1_000_000 % 100)
         };
-        let graph = graph(&[task("a")]);
+        // Such a step is never prefetched.
+        let graph = graph(&[task("a").non_idempotent()]);
         for (seconds, waiting_since) in [(10, None), (20, Some(20)), (30, Some(20))] {
             let submission =
                 Command::Submit(harness.submission(&format!("r{seconds}"), &graph, &[]));

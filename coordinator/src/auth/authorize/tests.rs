@@ -35,6 +35,7 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.BlobService/PutCacheEntries       .....w.
 /dagmar.v1.BlobService/PutCheckpoint         .....w.
 /dagmar.v1.ClusterService/GetBackup          ....a..
+/dagmar.v1.ClusterService/GetHealth          .vsoa.p
 /dagmar.v1.ClusterService/GetStatus          .vsoa..
 /dagmar.v1.ClusterService/ListMembers        .vsoaw.
 /dagmar.v1.ClusterService/RemoveCoordinator  ....a..
@@ -46,6 +47,7 @@ const EXPECTED_ACCESS: &str = "
 /dagmar.v1.PeerService/AddLearner            ......p
 /dagmar.v1.PeerService/Handshake             ......p
 /dagmar.v1.PeerService/InstallSnapshot       ......p
+/dagmar.v1.PeerService/ReportFailure         ......p
 /dagmar.v1.PeerService/SendRaftMessages      ......p
 /dagmar.v1.PipelineService/CreateBackfill    ..soa..
 /dagmar.v1.PipelineService/DeployPipeline    ..soa..
