@@ -41,6 +41,7 @@ const IDLE_MAX: usize = 64;
 
 /// In the directory of a run.
 const PARAMETERS_DIR: &str = "parameters";
+const OUTPUTS_DIR: &str = "outputs";
 /// Directories in which Python looks for modules.
 pub(super) const PYTHON_PATH: &str = "PYTHONPATH";
 
@@ -514,7 +515,7 @@ impl Environments {
         let text = parameters::file_text(values);
         if write_once(&path, &text).is_err() {
             // The first file of its run: its directory does not exist yet.
-            fs::create_dir_all(directory.join("outputs"))?;
+            fs::create_dir_all(directory.join(OUTPUTS_DIR))?;
             fs::create_dir_all(directory.join(PARAMETERS_DIR))?;
             write_once(&path, &text)?;
         }
@@ -547,6 +548,17 @@ impl Environments {
                     tracing::warn!("cannot remove {}: {error}", file.display());
                 }
             }
+            self.remove_directory_if_unused(key.run);
+        }
+    }
+
+    /// Every trial has a file of parameters, including one that an earlier daemon has started.
+    fn remove_directory_if_unused(&self, run: RunNo) {
+        let directory = self.directory(run);
+        if fs::remove_dir(directory.join(PARAMETERS_DIR)).is_ok() {
+            // An output that has not been read yet keeps both until the next `clean`.
+            let _ = fs::remove_dir(directory.join(OUTPUTS_DIR))
+                .and_then(|()| fs::remove_dir(directory));
         }
     }
 
@@ -556,7 +568,7 @@ impl Environments {
 
     /// The path of `$DAGMAR_OUTPUT`.
     pub fn output_path(&self, run: RunNo, fence: Fence) -> PathBuf {
-        self.directory(run).join("outputs").join(fence.to_string())
+        self.directory(run).join(OUTPUTS_DIR).join(fence.to_string())
     }
 }
 

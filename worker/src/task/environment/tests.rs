@@ -79,7 +79,8 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
         environments.release(prepared.key, &mut batch);
     }
     environments.remove_idle(&mut batch);
-    assert_eq!((files(), drain_kinds(&mut batch)), (0, vec!["forget 2".to_owned()]));
+    assert_eq!(drain_kinds(&mut batch), ["forget 2"]);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "the run leaves nothing");
 }
 
 #[test]
