@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
+use dagmar_api::RunAccess;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
@@ -35,7 +36,11 @@ pub fn logs(
     run: &RunId,
     query: LogQuery,
 ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
-    let number = live.read_run(run, |view| view.number())?;
+    let (number, status) = live.read_run(run, |view| (view.number(), view.status()))?;
+    // In the order of the run log, as its archive will have it.
+    if status != RunStatus::Running && !query.follow {
+        return logs::stream_stored(live.run_log(run)?.entries, live.logs.clone(), query);
+    }
     let hold = live.handle.hold(number);
     // Subscribe before the first read, so that a change in between is seen twice, not missed.
     let events = live.subscribe(number)?;
