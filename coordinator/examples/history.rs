@@ -51,7 +51,7 @@ fn main() -> anyhow::Result<()> {
             }
             let entries = entries.iter().cloned().map(Ok);
             writer.add_archive(false, |put| {
-                archive::encode(record, &graph, entries, (&pipeline, Vec::new()), put)
+                archive::encode(record, &graph, entries, &pipeline, put)
             })?;
         }
         store.upload(&writer.finish()?, Default::default())?;

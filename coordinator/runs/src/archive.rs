@@ -60,9 +60,11 @@ pub fn write(
 ) -> Result<ArchiveManifest, Error> {
     let RunLog { record, graph, entries } = run_log;
     install(history, &record.run_id.clone(), record.generation, |staging, put| {
+        // First, because reading the entries of a download is what fetches its logs.
+        let segments = write_segments(entries, put)?;
         let logs =
             extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
-        encode(record, &graph, entries, (extras.pipeline, logs), put)
+        finish(ArchiveManifest { logs, ..manifest(record, extras.pipeline, segments) }, &graph, put)
     })
 }
 
@@ -123,18 +125,29 @@ fn move_damaged(target: &Path) -> Result<(), Error> {
     renamed.map_err(|error| Error::storage("rename", target, &error))
 }
 
-/// Produces the files of an archive. `pipeline` and `logs` go into the manifest.
+/// Produces the files of an archive that has no log segments.
 pub fn encode(
     record: RunRecord,
     graph: &[u8],
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
-    (pipeline, logs): (&str, Vec<String>),
+    pipeline: &str,
     put: &mut PutFile<'_>,
 ) -> Result<ArchiveManifest, Error> {
     let segments = write_segments(entries, put)?;
-    put(GRAPH_FILE, &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph))?;
+    finish(manifest(record, pipeline, segments), graph, put)
+}
+
+fn manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> ArchiveManifest {
     let (pipeline, binary_version) = (pipeline.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
-    let manifest = ArchiveManifest { record, pipeline, segments, logs, binary_version };
+    ArchiveManifest { record, pipeline, segments, logs: Vec::new(), binary_version }
+}
+
+fn finish(
+    manifest: ArchiveManifest,
+    graph: &[u8],
+    put: &mut PutFile<'_>,
+) -> Result<ArchiveManifest, Error> {
+    put(GRAPH_FILE, &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph))?;
     put(MANIFEST_FILE, &seal_manifest(&manifest)).map(|()| manifest)
 }
 

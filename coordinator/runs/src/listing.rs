@@ -9,6 +9,7 @@ use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::value::Value;
 
 use crate::history::parameters::{ParameterFilter, ParameterHashes, for_display};
+use crate::history::query_index;
 use crate::{RunBackend, RunHistory, paging};
 
 const PARAMETERS_MAX: usize = 20;
@@ -17,17 +18,18 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     // Live runs first, so that a run that ends in between is found twice instead of missed.
     let live = backend.live()?;
     let history = backend.available_history()?;
-    let indexed = history.indexed()?;
     let read = |run: &RunSummary| parameters(backend, &*history, run);
     let filter = ParameterFilter::new(&query.parameters);
     let has_parameters = |run: &RunSummary| filter.matches(&ParameterHashes::of(&read(run)));
-    let mut page = paging::page(live, &indexed.index, query, has_parameters)?;
+    let (mut page, unreadable) = query_index(&*history, |indexed| {
+        Ok((paging::page(live.clone(), &indexed.index, query, has_parameters)?, indexed.unreadable))
+    })?;
     for run in page.runs.iter().filter(|_| query.include_parameters) {
         let values = read(run).into_iter().filter(|(name, _)| !parameter::is_hidden(name));
         let values = values.take(PARAMETERS_MAX).map(|(name, value)| (name, for_display(&value)));
         page.parameters.insert(run.run_id.clone(), values.collect());
     }
-    backend.annotate_list(&mut page.runs, &indexed.unreadable);
+    backend.annotate_list(&mut page.runs, &unreadable);
     Ok(page)
 }
 

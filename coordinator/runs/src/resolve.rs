@@ -9,6 +9,7 @@ use dagmar_common::record::{RunStatus, RunSummary};
 
 use crate::RunBackend;
 use crate::history::index::SortKey;
+use crate::history::query_index;
 
 /// How many matching runs the error for an ambiguous prefix lists.
 const LISTED_MATCHES_MAX: usize = 5;
@@ -33,13 +34,15 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
 /// The live runs, and the ended ones that a reference may mean or resemble; the newest last.
 fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSummary>, Error> {
     let mut runs = backend.live_outlines()?;
-    let index = backend.available_history()?.indexed()?.index;
-    let mut ended = index.with_prefix(reference, CANDIDATES_MAX as u32)?;
-    if ended.is_empty() {
+    let ended = query_index(&*backend.available_history()?, |indexed| {
+        let matching = indexed.index.with_prefix(reference, CANDIDATES_MAX as u32)?;
+        if !matching.is_empty() {
+            return Ok(matching);
+        }
         let statuses = Vec::from_iter((reference == "@failed").then_some(RunStatus::Failed));
         let query = ListRunsQuery { statuses, ..ListRunsQuery::default() };
-        ended = index.scan(&query, None, CANDIDATES_MAX)?.runs;
-    }
+        Ok(indexed.index.scan(&query, None, CANDIDATES_MAX)?.runs)
+    })?;
     let live: HashSet<RunId> = runs.iter().map(|run| run.run_id.clone()).collect();
     runs.extend(ended.into_iter().filter(|run| !live.contains(&run.run_id)));
     runs.sort_by_cached_key(SortKey::of);

@@ -138,7 +138,7 @@ fn add_run(
     let is_complete = output::add(history, writer, &record, locations)?;
     let pipeline = summary(view).pipeline;
     let manifest = writer.add_archive(!is_complete, |put| {
-        archive::encode(record, &graph, view.node_records().map(Ok), (&pipeline, Vec::new()), put)
+        archive::encode(record, &graph, view.node_records().map(Ok), &pipeline, put)
     })?;
     Ok(manifest.record)
 }

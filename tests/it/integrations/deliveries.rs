@@ -51,7 +51,11 @@ fn a_failure_is_announced_while_the_store_is_down() {
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
     cluster.project.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
-    cluster.project.write("d/store/history", "no directory");
+    let history = cluster.project.path("d/store/history");
+    wait_until("a file is in the way", || {
+        let _ = std::fs::remove_dir_all(&history);
+        std::fs::write(&history, "no directory").ok()
+    });
     for run in ["first", "second"] {
         let output =
             cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);

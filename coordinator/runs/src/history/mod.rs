@@ -29,6 +29,23 @@ pub trait RunHistory: Send + Sync {
     fn indexed(&self) -> Result<IndexedHistory, Error>;
 }
 
+/// Runs queries on the index, and again on a rebuilt one if they find it corrupt.
+pub(crate) fn query_index<T>(
+    history: &dyn RunHistory,
+    query: impl Fn(IndexedHistory) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let indexed = history.indexed()?;
+    let index = indexed.index.clone();
+    match query(indexed) {
+        Err(_) if index.database.is_corrupt() => {
+            // Closing the index of a directory empties it.
+            drop(index);
+            query(history.indexed()?)
+        }
+        result => result,
+    }
+}
+
 pub struct IndexedHistory {
     pub index: RunIndex,
     /// What the index lacks.

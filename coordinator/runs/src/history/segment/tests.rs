@@ -10,9 +10,8 @@ use crate::testing;
 
 fn add_archive(writer: &mut HistorySegmentWriter) {
     let (record, entries) = (testing::record(), testing::entries().into_iter().map(Ok));
-    let write = |put: &mut PutFile<'_>| {
-        archive::encode(record, testing::GRAPH, entries, ("hello.yaml", Vec::new()), put)
-    };
+    let write =
+        |put: &mut PutFile<'_>| archive::encode(record, testing::GRAPH, entries, "hello.yaml", put);
     writer.add_archive(true, write).unwrap();
 }
 
