@@ -14,7 +14,8 @@ use crate::support::repository;
 const PROSE: [&str; 2] = ["text", "mermaid"];
 
 /// The first keys of YAML files for Prometheus and Ansible.
-const FOREIGN_KEYS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
+const FOREIGN_KEYS: [&str; 4] =
+    ["images:", "workerPools:", "scrape_configs:", "dagmar_environment:"];
 
 /// The timeout of one command, which may have to install packages.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
