@@ -21,7 +21,7 @@ spec:
         ca:
           secret: {name: {{ $name }}-metrics, key: authority.pem}
       relabelings:
-        - {targetLabel: job, replacement: dagmar}
+        - {targetLabel: job, replacement: dagmar-coordinator}
         # A pod's address changes with each restart.
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 ---
