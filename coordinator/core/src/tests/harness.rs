@@ -21,7 +21,8 @@ use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 
 use crate::command::{
-    Command, CommandBatch, LogPosition, NodeDecision, Payload, RetryStep, SubmitRun, WorkerHello,
+    Command, CommandBatch, HistoryLookup, LogPosition, NodeDecision, Payload, RetryStep, SubmitRun,
+    WorkerHello,
 };
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::query::{DecisionKind, DecisionRequest, RunningTrials, WaitReason, wait_reasons};
@@ -211,7 +212,10 @@ impl Harness {
             graph: Payload::Inline(graph::encode(graph)),
             parameters: Payload::Inline(stored::encode_parameters(&parameters)),
             context: Default::default(),
-            history: Default::default(),
+            history: HistoryLookup {
+                position: self.state.history_position(),
+                ..Default::default()
+            },
         }
     }
 

@@ -227,7 +227,7 @@ fn the_lookup_and_the_summaries_together_keep_ids_unique() {
 fn a_stale_submission_is_repeated_under_its_request_id() {
     let mut harness = after_four_archived_runs();
     let mut submit = harness.submission("run-1", &graph(&[stub("a")]), &[]);
-    submit.is_generated_id = true;
+    (submit.is_generated_id, submit.history) = (true, HistoryLookup::default());
     let stale = harness.apply(vec![Command::Submit(submit.clone())]);
     assert_eq!(stale, [Reply::Refused(Refusal::StaleHistory)]);
     let run = Some((RunStatus::Succeeded, Default::default()));
