@@ -150,7 +150,9 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
     let attempts = attempts_of(&cluster, "fills", fills);
     assert_eq!(messages(&attempts), ["out of disk space"], "{attempts:#?}");
     let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
-    assert!(error.contains("filled the worker's disk, with 55.0 MB in 1 file"), "{error}");
+    // The step may be killed before it has written everything.
+    assert!(error.contains("filled the worker's disk, with "), "{error}");
+    assert!(error.contains(" MB in 1 file"), "{error}");
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "other"]).code, Some(0));
     drop(disk);
