@@ -28,7 +28,7 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
 
     let (output, removed) =
         remove_during("one", &["run", "--run-id", "two", "-p", "text=held-file", "--on", on]);
-    assert_exit(removed, 0, &["3 files were kept"]);
+    assert_exit(removed, 0, &["5 files were kept"]);
     assert_exit(output, 0, &[]);
     assert_complete("two");
 
