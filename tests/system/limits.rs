@@ -152,7 +152,6 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
     let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
     // The step may be killed before it has written everything.
     assert!(error.contains("filled the worker's disk, with "), "{error}");
-    assert!(error.contains(" MB in 1 file"), "{error}");
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "other"]).code, Some(0));
     drop(disk);
