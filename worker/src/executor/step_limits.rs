@@ -1,4 +1,4 @@
-//! The limits to which a worker of a cluster holds its steps, and what it tells those above them.
+//! The limits to which a worker of a cluster holds its steps, and the messages for exceeding them.
 
 use std::os::unix::ffi::OsStrExt;
 
