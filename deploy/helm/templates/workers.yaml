@@ -34,6 +34,8 @@ spec:
       serviceAccountName: {{ $name }}
       {{- include "dagmar.podSettings" (list $ $values) | nindent 6 }}
       terminationGracePeriodSeconds: {{ int $values.terminationGracePeriodSeconds }}
+      # As PID 1, a worker would stop its steps on SIGTERM instead of waiting for them.
+      shareProcessNamespace: true
       containers:
         - name: worker
           image: {{ $values.image | default $.Values.images.worker | quote }}
