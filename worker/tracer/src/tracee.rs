@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -109,10 +109,24 @@ impl Tracee {
         let remote = libc::iovec { iov_base: address as *mut _, iov_len: buffer.len() };
         // SAFETY: only `local` is written, which is `buffer`.
         match unsafe { libc::process_vm_readv(self.0, &local, 1, &remote, 1, 0) } {
-            ..0 => Err(io::Error::last_os_error()),
+            ..0 => match io::Error::last_os_error() {
+                // The default seccomp profile of containerd 1.6 allows ptrace, but not this call.
+                error if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
+                    self.read_memory_file(address, buffer)
+                }
+                error => Err(error),
+            },
             read if read as usize == buffer.len() => Ok(()),
             _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
         }
+    }
+
+    fn read_memory_file(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let memory = fs::File::open(self.proc_path("mem"))?;
+        // Once the file is open, only a bad address or the end of the thread fails a read.
+        memory
+            .read_exact_at(buffer, address)
+            .map_err(|_| io::Error::from_raw_os_error(libc::EFAULT))
     }
 
     pub fn read_word(self, address: u64) -> io::Result<u64> {
@@ -176,5 +190,21 @@ impl Tracee {
         let mut paths: Vec<PathBuf> = maps.split(|byte| *byte == b'\n').filter_map(path).collect();
         paths.dedup();
         Ok(paths)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_file_gives_the_same_results_as_the_system_call() {
+        let (own, bytes) = (Tracee(std::process::id() as pid_t), *b"some bytes");
+        for read in [Tracee::read_memory, Tracee::read_memory_file] {
+            let mut buffer = [0; 10];
+            read(own, bytes.as_ptr() as u64, &mut buffer).unwrap();
+            assert_eq!(buffer, bytes);
+            assert_eq!(read(own, 0, &mut buffer).unwrap_err().raw_os_error(), Some(libc::EFAULT));
+        }
     }
 }
