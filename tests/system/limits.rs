@@ -1,6 +1,7 @@
 //! The limits of steps on a cluster, with the cgroups of this machine and with the watchdog.
 //! `tests/cgroup_v2` runs a worker under systemd, on a kernel with cgroups of version 2.
 
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use serde_json::Value as Json;
@@ -48,6 +49,8 @@ fn cluster(flags: &[&str]) -> Cluster {
     require_root();
     let limits = ["--name", "w", "--task-user", "65534", "--max-processes", "40"];
     let cluster = isolation::cluster(&[&limits, flags].concat(), &[]);
+    // The task user may be unable to read the Python in root's PATH.
+    symlink("/usr/bin/python3", cluster.project.path("host/python3")).unwrap();
     cluster.project.write("work.py", WORK);
     wait_for_status(&cluster, "w", "ready");
     cluster
@@ -150,8 +153,10 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
     let attempts = attempts_of(&cluster, "fills", fills);
     assert_eq!(messages(&attempts), ["out of disk space"], "{attempts:#?}");
     let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
-    // The step may be killed before it has written everything.
-    assert!(error.contains("filled the worker's disk, with "), "{error}");
+    // The step may be killed before it has written everything, but not before the disk is low.
+    let (_, usage) = error.split_once("filled the worker's disk, with ").expect(error);
+    let (megabytes, _) = usage.split_once(" MB in ").expect(error);
+    assert!((45.0..=55.1).contains(&megabytes.parse::<f64>().unwrap()), "{error}");
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "other"]).code, Some(0));
     drop(disk);
