@@ -173,6 +173,10 @@ impl WorkerDriver {
         self.agent.is_idle()
     }
 
+    pub fn has_session(&self) -> bool {
+        self.agent.has_session()
+    }
+
     /// Purges the local data of removed runs, except their log output. Returns false if some of it
     /// cannot be removed yet.
     pub fn purge(&self, blobs: &[Digest]) -> Result<bool, Error> {

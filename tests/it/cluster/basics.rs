@@ -220,6 +220,10 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     assert_eq!((worker("a"), worker("b")), ("old".into(), "young".into()));
     let ended = young.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
+    // It has announced its exit, so monitoring does not miss it.
+    let workers = cluster.dagmar(&["worker", "ls"]).out;
+    let young = workers.lines().find(|line| line.starts_with("young")).expect(&workers);
+    assert!(young.split_whitespace().any(|word| word == "0/0"), "{workers}");
 }
 
 /// The first attempt sends SIGTERM to its worker and to `OTHERS`, and exits with 0 if it gets one.

@@ -148,6 +148,11 @@ impl Agent {
         self.fences.is_empty()
     }
 
+    /// Whether the leader has answered the last hello.
+    pub fn has_session(&self) -> bool {
+        self.stream.as_ref().is_some_and(Stream::is_established)
+    }
+
     fn handle(&mut self, input: AgentInput, out: &mut Vec<AgentOutput>) {
         match input {
             AgentInput::Connected { stream, local_session } => {

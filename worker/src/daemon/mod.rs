@@ -339,7 +339,8 @@ impl Daemon {
                 }
             }
             self.tick(&mut outputs)?;
-            match self.retirement.next_action(now.boot, self.driver.is_idle()) {
+            let (is_idle, has_session) = (self.driver.is_idle(), self.driver.has_session());
+            match self.retirement.next_action(now.boot, is_idle, has_session) {
                 RetirementAction::Continue => {}
                 RetirementAction::Retire => {
                     tracing::info!(

@@ -2,6 +2,9 @@
 
 use dagmar_common::time::{BootTime, Span};
 
+/// How long an idle worker tries to tell the leader that it is leaving on purpose.
+const ANNOUNCEMENT_TIMEOUT: Span = Span::from_secs(2);
+
 /// Decides when a worker exits on its own.
 #[derive(Clone, Copy, Debug)]
 pub struct Retirement {
@@ -9,13 +12,13 @@ pub struct Retirement {
     /// The end of its lifetime.
     expires_at: Option<BootTime>,
     idle_since: BootTime,
-    is_retired: bool,
+    retired_at: Option<BootTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetirementAction {
     Continue,
-    /// Stop accepting steps. Returned only once.
+    /// Stop accepting steps, and say so in a new session. Returned once, before any exit.
     Retire,
     /// Nothing is left to do.
     Exit,
@@ -24,7 +27,7 @@ pub enum RetirementAction {
 impl Retirement {
     pub fn new(now: BootTime, idle_timeout: Option<Span>, lifetime: Option<Span>) -> Self {
         let expires_at = lifetime.map(|lifetime| now + lifetime);
-        Retirement { idle_timeout, expires_at, idle_since: now, is_retired: false }
+        Retirement { idle_timeout, expires_at, idle_since: now, retired_at: None }
     }
 
     /// Ends the lifetime now. Returns false for a permanent worker.
@@ -36,19 +39,25 @@ impl Retirement {
         !is_permanent
     }
 
-    pub fn next_action(&mut self, now: BootTime, is_idle: bool) -> RetirementAction {
+    pub fn next_action(
+        &mut self,
+        now: BootTime,
+        is_idle: bool,
+        has_session: bool,
+    ) -> RetirementAction {
         if !is_idle {
             self.idle_since = now;
         }
         let is_expired = self.expires_at.is_some_and(|expires_at| now >= expires_at);
         let is_idle_too_long =
-            self.idle_timeout.is_some_and(|timeout| now >= self.idle_since + timeout);
-        match (is_idle, is_expired) {
-            (true, true) => RetirementAction::Exit,
-            (true, false) if is_idle_too_long => RetirementAction::Exit,
-            (false, true) if !self.is_retired => {
-                self.is_retired = true;
+            is_idle && self.idle_timeout.is_some_and(|timeout| now >= self.idle_since + timeout);
+        match self.retired_at {
+            None if is_expired || is_idle_too_long => {
+                self.retired_at = Some(now);
                 RetirementAction::Retire
+            }
+            Some(at) if is_idle && (has_session || now >= at + ANNOUNCEMENT_TIMEOUT) => {
+                RetirementAction::Exit
             }
             _ => RetirementAction::Continue,
         }
@@ -59,14 +68,16 @@ impl Retirement {
 mod tests {
     use super::*;
 
-    /// The actions of a worker at each second. `x` is a second in which it has work.
+    /// The actions of a worker at each second. It has work at `x`, and no session at `!`.
     fn actions(idle: Option<u64>, lifetime: Option<u64>, work: &str) -> String {
         let second = |second: u64| BootTime(0) + Span::from_secs(second);
         let mut retirement =
             Retirement::new(second(0), idle.map(Span::from_secs), lifetime.map(Span::from_secs));
-        let next_action = |(at, has_work): (u64, char)| match retirement
-            .next_action(second(at), has_work != 'x')
-        {
+        let next_action = |(at, state): (u64, char)| match retirement.next_action(
+            second(at),
+            state != 'x',
+            state != '!',
+        ) {
             RetirementAction::Continue => 'w',
             RetirementAction::Retire => 'r',
             RetirementAction::Exit => 'e',
@@ -77,12 +88,13 @@ mod tests {
     #[test]
     fn a_worker_exits_after_its_idle_timeout_or_lifetime_but_never_while_busy() {
         assert_eq!(actions(None, None, "--x---------"), "wwwwwwwwwwww");
-        assert_eq!(actions(Some(3), None, "--xx----"), "wwwwwwee");
+        assert_eq!(actions(Some(3), None, "--xx----"), "wwwwwwre");
         assert_eq!(actions(None, Some(2), "xxxxx-"), "wwrwwe");
-        assert_eq!(actions(Some(9), Some(2), "---"), "wwe");
+        assert_eq!(actions(Some(9), Some(2), "----"), "wwre");
+        assert_eq!(actions(Some(1), None, "--!!"), "wrwe");
         let mut ephemeral = Retirement::new(BootTime(0), Some(Span::from_secs(9)), None);
         assert!(ephemeral.expire_now(BootTime(1)));
-        assert_eq!(ephemeral.next_action(BootTime(1), false), RetirementAction::Retire);
+        assert_eq!(ephemeral.next_action(BootTime(1), false, true), RetirementAction::Retire);
         assert!(!Retirement::new(BootTime(0), None, None).expire_now(BootTime(1)));
     }
 }
