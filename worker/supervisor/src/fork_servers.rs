@@ -31,6 +31,7 @@ use crate::packed::PackedStrings;
 use crate::protocol::{ProcessExit, Usage};
 use crate::spawn::Job;
 use crate::sync::lock;
+use crate::watchdog::unreclaimable_memory;
 use crate::{clock, sys};
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
@@ -101,6 +102,7 @@ pub struct ForkServer {
 /// A task that was forked.
 pub struct Fork {
     pub pid: Pid,
+    pub inherited_memory: u64,
     server: Arc<ForkServer>,
     forks: Forks,
 }
@@ -213,7 +215,10 @@ impl ForkServers {
         cgroup: Option<&Cgroup>,
     ) -> Option<Fork> {
         let forked = server.fork(job, directory, files).and_then(|(pid, channel)| {
-            let fork = Fork { pid, server: server.clone(), forks: self.forks.clone() };
+            let inherited_memory =
+                if job.has_memory_limit { unreclaimable_memory(raw_pid(pid)) } else { 0 };
+            let forks = self.forks.clone();
+            let fork = Fork { pid, inherited_memory, server: server.clone(), forks };
             lock(&self.forks).insert(raw_pid(pid));
             if server.has_exited() {
                 // The fork is never released, so it exits without running the task.

@@ -156,6 +156,7 @@ impl Supervisor {
             directory: spawn.directory.to_packed(),
             argv: spawn.argv.to_packed(),
             fork_key,
+            has_memory_limit: limits.memory.is_some(),
             resident: pool.map(|pool| ResidentJob { pool, fence: spawn.fence }),
             awaits_released,
             cgroup: parents.map(|parents| CgroupJob { parents, fence, limits }),

@@ -44,6 +44,7 @@ pub struct Job {
     pub argv: PackedStrings,
     /// Set if the task can be forked from a fork server.
     pub fork_key: Option<ForkKey>,
+    pub has_memory_limit: bool,
     pub resident: Option<ResidentJob>,
     /// Whether it waits until the idle processes of released pools are gone.
     pub awaits_released: bool,

@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use libc::{c_char, c_int, c_short, pid_t};
+use libc::{c_char, c_int, c_short, c_void, pid_t};
 use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, WaitOptions};
@@ -116,22 +116,26 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
     });
     let (errors, errors_end) = pipe.map_err(Errno::raw_os_error)?;
     let last_signal = libc::SIGRTMAX();
-    // SAFETY: the child has one thread and a copy of this memory. Until it execs or exits, it only
-    // makes system calls: it neither allocates nor takes a lock. Both lists end in a null pointer.
-    let pid = unsafe {
-        let cloned = cgroup.directory.as_ref().and_then(|directory| fork_into(directory));
-        let pid = cloned.unwrap_or_else(|| libc::fork());
-        if pid == 0 {
-            for file in cgroup.member_files.iter().filter(|_| cloned.is_none()) {
-                let _ = rustix::io::write(file, b"0");
-            }
+    let run_child = |member_files: &[OwnedFd]| -> c_int {
+        for file in member_files {
+            let _ = rustix::io::write(file, b"0");
+        }
+        // SAFETY: an exec or an exit follows, and both lists end in a null pointer.
+        unsafe {
             if prepare_child(spawn, last_signal) {
                 libc::execve(spawn.program.as_ptr(), argv.as_ptr(), environment.as_ptr());
             }
             let _ = rustix::io::write(&errors_end, &last_errno().to_ne_bytes());
-            libc::_exit(127);
+            libc::_exit(127)
         }
-        pid
+    };
+    // SAFETY: the child only makes system calls: it neither allocates nor takes a lock.
+    let pid = unsafe {
+        match cgroup.directory.as_ref().and_then(|directory| fork_into(directory)) {
+            Some(0) => run_child(&[]),
+            Some(pid) => pid,
+            None => vfork(&|| run_child(&cgroup.member_files)),
+        }
     };
     let Some(pid) = Pid::from_raw(pid.max(0)) else { return Err(last_errno()) };
     drop(errors_end);
@@ -141,6 +145,25 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
     }
     let _ = rustix::process::waitpid(Some(pid), WaitOptions::empty());
     Err(i32::from_ne_bytes(errno))
+}
+
+/// Runs `child` in a new process that shares this one's memory, as posix_spawn does, and waits for
+/// its exec or its exit. Copying the page tables would cost as much as a tiny task does.
+///
+/// # Safety
+///
+/// `child` may only make system calls, and this process must have no signal handler that returns.
+unsafe fn vfork<F: Fn() -> c_int>(child: &F) -> pid_t {
+    const STACK_BYTES: usize = 64 << 10;
+    extern "C" fn enter<F: Fn() -> c_int>(child: *mut c_void) -> c_int {
+        // SAFETY: the parent waits, so the reference is still valid.
+        unsafe { (*child.cast::<F>())() }
+    }
+    let mut stack = Box::<[u128]>::new_uninit_slice(STACK_BYTES / size_of::<u128>());
+    let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
+    let (top, child) = (stack.as_mut_ptr_range().end, std::ptr::from_ref(child).cast_mut());
+    // SAFETY: the stack grows down from `top`, and outlives its use.
+    unsafe { libc::clone(enter::<F>, top.cast(), flags, child.cast()) }
 }
 
 /// Forks into a cgroup. None if that fails, as before Linux 5.7 and under Docker's seccomp filter.

@@ -113,6 +113,7 @@ impl Task {
     pub fn start(&mut self, spawned: Spawned) -> &mut Process {
         let [stdout, stderr] = spawned.pipes;
         let is_loading = spawned.resident.is_some();
+        let meter = Meter::inheriting(spawned.fork.as_ref().map_or(0, |it| it.inherited_memory));
         self.process.insert(Process {
             pid: spawned.pid,
             pidfd: spawned.pidfd,
@@ -124,7 +125,7 @@ impl Task {
             resident: spawned.resident,
             lock: spawned.lock,
             cgroup: spawned.cgroup,
-            meter: Meter::default(),
+            meter,
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,

@@ -22,9 +22,20 @@ pub struct Meter {
     /// The CPU time of earlier tasks.
     reported_cpu_us: u64,
     was_above_memory_limit: bool,
+    /// What a fork has from its server, which may have imported the modules of other steps. As in
+    /// a cgroup, it does not count against the limit.
+    inherited_memory: u64,
 }
 
 impl Meter {
+    pub fn inheriting(inherited_memory: u64) -> Meter {
+        Meter { inherited_memory, ..Meter::default() }
+    }
+
+    fn memory_limit(&self, limits: Limits) -> Option<u64> {
+        limits.memory.map(|limit| limit.saturating_add(self.inherited_memory))
+    }
+
     /// Adds a measurement since the start of the process. Each kind misses something, so the
     /// highest is the closest.
     pub fn observe(&mut self, usage: Usage) {
@@ -44,7 +55,7 @@ impl Meter {
         if limits.processes.is_some_and(|limit| sample.threads > u64::from(limit)) {
             return Some(ExitCause::ProcessLimit);
         }
-        let limit = limits.memory?;
+        let limit = self.memory_limit(limits)?;
         let is_above = sample.memory > limit;
         // Between vfork and exec a process has its parent's memory, which then counts twice.
         let is_certain = std::mem::replace(&mut self.was_above_memory_limit, is_above)
@@ -143,7 +154,7 @@ impl Supervisor {
             fence: task.fence,
             leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
             marked_fence: task.marked_fence(),
-            limits: task.limits,
+            limits: Limits { memory: process.meter.memory_limit(task.limits), ..task.limits },
             peak_memory: process.meter.total.peak_memory,
         })
     }
@@ -192,7 +203,7 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         next += 1;
         let Some(stat) = procfs::stat(pid) else { continue };
         let status = read(pid, "status");
-        let size = bytes_in(&status, "RssAnon:") + bytes_in(&status, "RssShmem:");
+        let size = unreclaimable_in(&status);
         sizes.push((pid, size));
         sample.usage.cpu_us += stat.cpu_us;
         sample.usage.peak_memory = sample.usage.peak_memory.max(bytes_in(&status, "VmHWM:"));
@@ -216,6 +227,15 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     };
     sample.usage.peak_memory = sample.usage.peak_memory.max(sample.memory);
     sample
+}
+
+/// The memory of a process that the kernel cannot reclaim.
+pub fn unreclaimable_memory(pid: u32) -> u64 {
+    unreclaimable_in(&read(pid, "status"))
+}
+
+fn unreclaimable_in(status: &str) -> u64 {
+    bytes_in(status, "RssAnon:") + bytes_in(status, "RssShmem:")
 }
 
 /// The memory of a process, with each page divided among those that share it.
@@ -266,6 +286,13 @@ mod tests {
         let crowded = Sample { threads: 5, ..holding(101, 101) };
         assert_eq!(judge(crowded, LIMITS), Some(ExitCause::ProcessLimit));
         assert_eq!(judge(crowded, Limits::default()), None);
+    }
+
+    #[test]
+    fn the_memory_that_a_fork_inherits_does_not_count() {
+        let mut meter = Meter::inheriting(200);
+        assert_eq!(meter.judge(&holding(300, 300), LIMITS), None);
+        assert_eq!(meter.judge(&holding(301, 301), LIMITS), Some(ExitCause::MemoryLimit));
     }
 
     #[test]
