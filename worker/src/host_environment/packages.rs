@@ -1,7 +1,9 @@
 //! Installed Python packages, read from the names of their metadata directories.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::untrusted_files;
@@ -13,7 +15,8 @@ const METADATA_BYTES_MAX: u64 = 1 << 20;
 /// Versions by normalized name. The first directory wins, as for an import.
 pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
     let mut packages = BTreeMap::new();
-    let found = dirs.iter().flat_map(|dir| entries(dir)).filter_map(|path| read_entry(&path));
+    let metadata = |dir: &PathBuf| entries_where(dir, |name| name.as_bytes().ends_with(b"-info"));
+    let found = dirs.iter().flat_map(metadata).filter_map(|path| read_entry(&path));
     for (name, version) in found.take(PACKAGES_MAX) {
         packages.entry(name).or_insert(version);
     }
@@ -28,10 +31,15 @@ pub fn site_dirs(environment: &Path) -> Vec<PathBuf> {
 
 /// The paths in a directory, sorted; none if it cannot be read.
 pub fn entries(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
+    entries_where(dir, |_| true)
+}
+
+fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf> {
+    let names = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let mut names = Vec::from_iter(names.filter(|name| is_wanted(name)));
+    // Comparing whole paths is many times slower.
+    names.sort_unstable();
+    names.into_iter().map(|name| dir.join(name)).collect()
 }
 
 /// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
