@@ -55,7 +55,6 @@ impl Cgroups {
             (_, _, Some(unified)) => set_up_unified(&unified, &steps, uid)?,
             _ => return Err(io::Error::other("no cgroup file system is mounted")),
         };
-        parents.remove_abandoned();
         Ok(Cgroups(parents))
     }
 

@@ -28,10 +28,12 @@ pub enum DiskShortage {
 }
 
 /// What one step has written to a disk.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUse {
     pub bytes: u64,
     pub files: u64,
+    /// The disk when the step started.
+    pub before: FileSystemStats,
 }
 
 /// The default of `--min-free-space` for a disk of this size.
@@ -55,19 +57,29 @@ impl FileSystemStats {
         }
     }
 
-    /// The index of the step that has to end: the largest writer, if it has written more than is
-    /// left and the disk would have enough without it. Nobody ends for what others have written.
+    /// The index of the step that has to end, which is the largest writer. It must have written
+    /// more than is left, and the disk must have enough without it. Together, `steps` must account
+    /// for half of what the disk has lost since it started: else something else is filling it.
     pub fn culprit(&self, shortage: DiskShortage, steps: &[DiskUse]) -> Option<usize> {
-        let (amount, minimum): (fn(&DiskUse) -> u64, u64) = match shortage {
-            DiskShortage::LowSpace { min_free_bytes } => {
-                let missing = min_free_bytes.saturating_sub(self.free_bytes);
-                (|step| step.bytes, missing.max(self.free_bytes))
+        // What a step has written, and what the disk has lost since its start.
+        let amounts = |step: &DiskUse| match shortage {
+            DiskShortage::NoInodes => {
+                let inodes = step.before.free_inodes.zip(self.free_inodes);
+                (step.files, inodes.map_or(0, |(before, now)| before.saturating_sub(now)))
             }
-            DiskShortage::NoInodes => (|step| step.files, CULPRIT_FILES_MIN),
+            _ => (step.bytes, step.before.free_bytes.saturating_sub(self.free_bytes)),
+        };
+        let minimum = match shortage {
+            DiskShortage::LowSpace { min_free_bytes } => {
+                min_free_bytes.saturating_sub(self.free_bytes).max(self.free_bytes)
+            }
+            DiskShortage::NoInodes => CULPRIT_FILES_MIN,
             DiskShortage::ReadOnly => return None,
         };
-        let largest = steps.iter().map(amount).enumerate().max_by_key(|(_, amount)| *amount);
-        largest.filter(|(_, amount)| *amount >= minimum).map(|(index, _)| index)
+        let total: u64 = steps.iter().map(|step| amounts(step).0).sum();
+        let (index, (written, lost)) =
+            steps.iter().map(amounts).enumerate().max_by_key(|it| it.1)?;
+        (written >= minimum && total >= lost / 2).then_some(index)
     }
 
     /// The bytes of caches to evict: up to twice the minimum, so that the next step does not cross
@@ -111,17 +123,19 @@ mod tests {
 
     #[test]
     fn only_a_step_that_explains_a_shortage_is_blamed() {
-        let culprit = |free_mb, written_mb: &[u64]| {
-            let disk = disk(free_mb, 1_000_000);
-            let steps = written_mb.iter().map(|mb| DiskUse { bytes: mb * MB, files: 1 });
+        let culprit = |(before_mb, free_mb), written_mb: &[u64]| {
+            let (before, disk) = (disk(before_mb, 1_000_000), disk(free_mb, 1_000_000));
+            let steps = written_mb.iter().map(|mb| DiskUse { bytes: mb * MB, files: 1, before });
             disk.culprit(disk.shortage(None).unwrap(), &steps.collect::<Vec<_>>())
         };
-        assert_eq!(culprit(0, &[300, 9_000, 1]), Some(1));
-        assert_eq!(culprit(0, &[200]), None, "the disk would still be short");
-        assert_eq!(culprit(249, &[2]), None, "it only happened to write last");
-        assert_eq!(culprit(0, &[]), None);
+        assert_eq!(culprit((10_000, 0), &[300, 9_000, 1]), Some(1));
+        assert_eq!(culprit((10_000, 0), &[3_000, 3_000, 3_001]), Some(2), "they did it together");
+        assert_eq!(culprit((10_000, 0), &[300, 1]), None, "something else has filled it");
+        assert_eq!(culprit((200, 0), &[200]), None, "the disk would still be short");
+        assert_eq!(culprit((251, 249), &[2]), None, "it only happened to write last");
+        assert_eq!(culprit((10_000, 0), &[]), None);
 
-        let steps = [DiskUse { bytes: MB, files: 999 }, DiskUse { bytes: 0, files: 1_000 }];
+        let steps = [999, 1_000].map(|files| DiskUse { files, ..DiskUse::default() });
         assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps), Some(1));
         assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps[..1]), None);
         assert_eq!(disk(0, 1).culprit(DiskShortage::ReadOnly, &steps), None);

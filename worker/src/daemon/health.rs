@@ -1,6 +1,7 @@
 //! The health check of a worker daemon: the free space of its data directory.
 
 use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
 
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::display::format_bytes;
@@ -8,7 +9,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
 
 use crate::driver::WorkerDriver;
-use crate::executor::disk_use::measure;
+use crate::executor::disk_use::{DiskCulprit, measure};
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
@@ -19,6 +20,7 @@ pub struct HealthCheck {
     min_free_bytes: Option<u64>,
     next_check: BootTime,
     last_fault: Option<String>,
+    search: Option<JoinHandle<Option<DiskCulprit>>>,
 }
 
 impl HealthCheck {
@@ -26,7 +28,8 @@ impl HealthCheck {
         let directories =
             [data_dir.to_owned()].into_iter().chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
         let directories = directories.collect();
-        HealthCheck { directories, min_free_bytes, next_check: BootTime(0), last_fault: None }
+        let (next_check, last_fault, search) = (BootTime(0), None, None);
+        HealthCheck { directories, min_free_bytes, next_check, last_fault, search }
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy,
@@ -39,10 +42,16 @@ impl HealthCheck {
         let evicted = self
             .find_fault()
             .map_or(Ok(()), |(_, space, fault)| driver.evict_caches(space.bytes_to_evict(fault)));
-        let fault = self.find_fault().map(|(directory, _, fault)| {
-            driver.runner().kill_step_that_fills(directory);
-            describe(directory, fault)
-        });
+        let found = self.find_fault().map(|(directory, _, fault)| (directory.to_owned(), fault));
+        if let Some(search) = self.search.take_if(|search| search.is_finished()) {
+            if let Some(culprit) = search.join().ok().flatten().filter(|_| found.is_some()) {
+                driver.runner().kill_disk_culprit(culprit);
+            }
+        } else if let (Some((directory, _)), None) = (&found, &self.search) {
+            // Without a thread, the next check tries again.
+            self.search = driver.runner().find_disk_culprit(directory).ok();
+        }
+        let fault = found.map(|(directory, fault)| describe(&directory, fault));
         if fault != self.last_fault {
             if let Err(error) = evicted {
                 tracing::warn!("{error}");

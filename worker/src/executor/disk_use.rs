@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::ids::Fence;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::WallTime;
 use dagmar_worker_core::{DiskUse, FileSystemStats};
@@ -13,15 +14,21 @@ use walkdir::WalkDir;
 
 use crate::run_as;
 
-/// The directory entries that one search reads, since its caller has other work to do.
-const ENTRIES_MAX: usize = 100_000;
 /// File times come from a clock that lags by up to one timer tick.
 const FILE_CLOCK_LAG_US: i64 = 10_000;
 
 /// The directories of one trial.
+#[derive(Clone)]
 pub(super) struct TrialFiles {
-    pub directories: Vec<PathBuf>,
-    pub started_at: WallTime,
+    /// Each with the state of its disk at the start.
+    directories: Vec<(PathBuf, FileSystemStats)>,
+    started_at: WallTime,
+}
+
+/// The trial that has filled a disk, and its error message.
+pub struct DiskCulprit {
+    pub(super) fence: Fence,
+    pub(super) message: String,
 }
 
 pub fn measure(directory: &Path) -> Option<FileSystemStats> {
@@ -35,15 +42,15 @@ pub fn measure(directory: &Path) -> Option<FileSystemStats> {
 }
 
 /// The trial that is to blame if the disk of `directory` is short of space, and its error message.
+/// This visits all files of the trials, and can take long.
 pub(super) fn find_culprit<'a>(
     directory: &Path,
     min_free_bytes: Option<u64>,
-    trials: impl ExactSizeIterator<Item = &'a TrialFiles>,
+    trials: impl Iterator<Item = &'a TrialFiles>,
 ) -> Option<(usize, String)> {
-    let (disk, device) = (measure(directory)?, fs::metadata(directory).ok()?.dev());
-    let shortage = disk.shortage(min_free_bytes)?;
-    let entries_max = ENTRIES_MAX / trials.len().max(1);
-    let uses: Vec<DiskUse> = trials.map(|trial| trial.written(device, entries_max)).collect();
+    let disk = measure(directory)?;
+    let (shortage, device) = (disk.shortage(min_free_bytes)?, fs::metadata(directory).ok()?.dev());
+    let uses: Vec<DiskUse> = trials.map(|trial| trial.written(device)).collect();
     let index = disk.culprit(shortage, &uses)?;
     let (bytes, files) = (format_bytes(uses[index].bytes), format_count(uses[index].files, "file"));
     let message = format!(
@@ -54,21 +61,41 @@ pub(super) fn find_culprit<'a>(
 }
 
 impl TrialFiles {
+    pub fn new(directories: impl Iterator<Item = PathBuf>, started_at: WallTime) -> Self {
+        let directories = directories.map(|path| {
+            // A directory may be created only when it is needed.
+            let disk = path.ancestors().find_map(measure).unwrap_or_default();
+            (path, disk)
+        });
+        TrialFiles { directories: directories.collect(), started_at }
+    }
+
+    /// The error message, if this trial has filled the disk of one of its directories.
+    pub fn fault(&self, min_free_bytes: Option<u64>) -> Option<String> {
+        let blame =
+            |(path, _): &(PathBuf, _)| find_culprit(path, min_free_bytes, [self].into_iter());
+        self.directories.iter().find_map(blame).map(|(_, message)| message)
+    }
+
     /// What was written since the start. The project and the inputs are older.
-    fn written(&self, device: u64, entries_max: usize) -> DiskUse {
+    fn written(&self, device: u64) -> DiskUse {
         let walk = |root| WalkDir::new(root).follow_root_links(false).same_file_system(true);
         let since_us = self.started_at.0.saturating_sub(FILE_CLOCK_LAG_US);
         let is_new = |file: &fs::Metadata| {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
         };
+        let is_on_device = |path| fs::metadata(path).is_ok_and(|it| it.dev() == device);
         run_as::impersonate(|| {
-            let entries = self.directories.iter().flat_map(walk).take(entries_max);
-            let files = entries.filter_map(|entry| entry.ok()?.metadata().ok());
-            let files = files.filter(|file| !file.is_dir() && file.dev() == device && is_new(file));
-            files.fold(DiskUse::default(), |total, file| DiskUse {
-                bytes: total.bytes + file.blocks() * 512 / file.nlink().max(1),
-                files: total.files + 1,
-            })
+            let mut total = DiskUse::default();
+            for (root, disk) in self.directories.iter().filter(|(path, _)| is_on_device(path)) {
+                total.before = *disk;
+                let files = walk(root).into_iter().filter_map(|entry| entry.ok()?.metadata().ok());
+                for file in files.filter(|file| !file.is_dir() && is_new(file)) {
+                    total.bytes += file.blocks() * 512 / file.nlink().max(1);
+                    total.files += 1;
+                }
+            }
+            total
         })
     }
 }

@@ -19,8 +19,8 @@ use dagmar_supervisor::time_limit::load_limit_us;
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
+use super::step_limits;
 use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
-use super::{disk_use, step_limits};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
@@ -136,7 +136,7 @@ impl Listener {
         let mut trials = self.shared.trials();
         let Some(running) = trials.running.get_mut(&fence) else { return };
         debug!(%fence, pid = started.pid, "process started");
-        running.started_at = Some(at);
+        running.set_started(at, self.shared.limits.is_some());
         let process = RecordedProcess { fence, pid: started.pid, boot_us: started.boot_us };
         trials.records.started(process);
         self.reports.push(TrialReport::Started(StartedTrial { fence, started_at: at }));
@@ -240,11 +240,7 @@ impl Listener {
         let fault = match exited.cause {
             ExitCause::Killed => running.disk_fault.clone(),
             ExitCause::Natural if exited.exit != ProcessExit::Code(0) => {
-                let files = running.files()?;
-                let blame = |directory: &PathBuf| {
-                    disk_use::find_culprit(directory, min_free_bytes, std::iter::once(&files))
-                };
-                files.directories.iter().find_map(blame).map(|(_, message)| message)
+                running.files.as_ref()?.fault(min_free_bytes)
             }
             _ => None,
         }?;

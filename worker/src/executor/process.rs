@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Instant;
 
 pub(super) use adopt::restore_running;
@@ -32,6 +33,7 @@ use rustix::io::Errno;
 use tracing::{debug, warn};
 
 use super::command_line::{CommandLine, command_line};
+use super::disk_use::DiskCulprit;
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
@@ -106,6 +108,9 @@ impl TrialRunner {
         let killed = leftovers.sweep();
         if killed > 0 {
             warn!("killed {killed} processes left by a previous worker");
+        }
+        if let Some(cgroups) = config.limits.as_ref().and_then(|limits| limits.cgroups.as_ref()) {
+            cgroups.parents().remove_abandoned();
         }
         let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
@@ -362,6 +367,7 @@ impl TrialRunner {
             program: line.program,
             fork_step: fork.flatten(),
             started_at: None,
+            files: None,
             disk_fault: None,
             task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
             publishes,
@@ -476,19 +482,30 @@ impl TrialRunner {
         self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
     }
 
-    /// Kills the trial that is to blame if the disk of `directory` is short of space. It fails.
-    pub fn kill_step_that_fills(&self, directory: &Path) {
-        let Some(limits) = &self.shared.limits else { return };
+    /// Starts a thread that looks for the trial that has filled the disk of `directory`.
+    pub fn find_disk_culprit(
+        &self,
+        directory: &Path,
+    ) -> io::Result<JoinHandle<Option<DiskCulprit>>> {
+        let min_free_bytes = self.shared.limits.as_ref().and_then(|limits| limits.min_free_bytes);
         let trials = self.shared.trials();
-        let files = trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files()?)));
-        let files: Vec<_> = files.collect();
-        drop(trials);
-        let candidates = files.iter().map(|(_, files)| files);
-        let culprit = disk_use::find_culprit(directory, limits.min_free_bytes, candidates);
-        let Some((index, message)) = culprit else { return };
-        let fence = files[index].0;
-        if let Some(running) = self.shared.trials().running.get_mut(&fence) {
-            running.disk_fault = Some(message);
+        let files =
+            trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files.clone()?)));
+        let ((fences, files), directory): ((Vec<_>, Vec<_>), _) =
+            (files.unzip(), directory.to_owned());
+        let search = move || {
+            let (index, message) =
+                disk_use::find_culprit(&directory, min_free_bytes, files.iter())?;
+            Some(DiskCulprit { fence: fences[index], message })
+        };
+        std::thread::Builder::new().name("disk-use".to_owned()).spawn(search)
+    }
+
+    /// Kills a trial for filling the disk, unless it has ended. It fails.
+    pub fn kill_disk_culprit(&self, DiskCulprit { fence, message }: DiskCulprit) {
+        match self.shared.trials().running.get_mut(&fence) {
+            Some(running) => running.disk_fault = Some(message),
+            None => return,
         }
         self.kill(&[fence]);
     }

@@ -102,6 +102,8 @@ pub(super) struct RunningTrial {
     /// The step that it belongs to, if its process can be a fork.
     pub(super) fork_step: Option<StepKey>,
     pub(super) started_at: Option<WallTime>,
+    /// Where it writes; None until it has started, and on a worker without limits.
+    pub(super) files: Option<TrialFiles>,
     /// The error of a trial that is being killed because it fills the disk.
     pub(super) disk_fault: Option<String>,
     /// The task, and the directory in which it runs.
@@ -120,12 +122,11 @@ impl RunningTrial {
         self.metrics.close(logs, exported.unwrap_or_default());
     }
 
-    /// Where it writes; None until it has started.
-    pub(super) fn files(&self) -> Option<TrialFiles> {
-        let workspace = self.workspace.as_ref().map(|workspace| workspace.path().to_owned());
-        let scratch = self.attempt.as_ref().map(|attempt| attempt.scratch.clone());
-        let directories = workspace.into_iter().chain(scratch).collect();
-        Some(TrialFiles { directories, started_at: self.started_at? })
+    pub(super) fn set_started(&mut self, at: WallTime, is_limited: bool) {
+        let workspace = self.workspace.iter().map(|workspace| workspace.path().to_owned());
+        let scratch = self.attempt.iter().map(|attempt| attempt.scratch.clone());
+        self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch), at));
+        self.started_at = Some(at);
     }
 
     pub(super) fn remove_outputs(&self) {

@@ -103,8 +103,11 @@ fn adopt(
         };
         let started = trial.process.as_ref().map(wall_start_time);
         let pid = trial.process.map(|process| process.pid);
-        let restored = restore_running(config, *fence, entry, pid, output, workspace);
-        running.insert(*fence, RunningTrial { started_at: started, ..restored });
+        let mut restored = restore_running(config, *fence, entry, pid, output, workspace);
+        if let Some(at) = started {
+            restored.set_started(at, config.limits.is_some());
+        }
+        running.insert(*fence, restored);
     }
     if !running.is_empty() {
         config.attempts.iter().for_each(Attempts::resume_serving);
@@ -183,6 +186,7 @@ pub(in crate::executor) fn restore_running(
         program: start.map(|start| program_of(&start.task)).unwrap_or_default(),
         fork_step: None,
         started_at: None,
+        files: None,
         disk_fault: None,
         task_and_dir: start
             .map(|start| (start.task.clone(), task_directory(&start.task, base)))
