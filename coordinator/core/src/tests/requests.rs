@@ -1,5 +1,7 @@
 //! Submitting and cancelling: names, repeats, staging and refusals.
 
+use std::collections::BTreeSet;
+
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, HistoryPosition, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
@@ -7,6 +9,7 @@ use dagmar_common::record::RunStatus;
 
 use super::builder::{Step, graph, stub, task};
 use super::harness::Harness;
+use super::random::{Rng, seeds};
 use crate::command::{Command, HistoryLookup, Payload, StagedPart, SubmitRun};
 use crate::effect::{Effect, Refusal, Reply};
 use crate::query::WaitReason;
@@ -221,6 +224,54 @@ fn the_lookup_and_the_summaries_together_keep_ids_unique() {
     assert_eq!(submit("run-2", 2, archived), taken("run-2"));
     assert_eq!(submit("run-3", 2, None), taken("run-3"), "the proposer has not seen it yet");
     assert_eq!(submit("new", 2, None), submitted("new", 5));
+}
+
+/// What an index that has the first `position` of these batches of runs says about an id.
+fn lookup(batches: &[Vec<RunId>], position: usize, id: &str) -> HistoryLookup {
+    let known = || batches[..position].iter().flatten().map(RunId::as_str);
+    let suffix = |run: &str| run.strip_prefix(id)?.strip_prefix('-')?.parse().ok();
+    HistoryLookup {
+        position: HistoryPosition(position as u64),
+        run: known().any(|run| run == id).then(|| (RunStatus::Succeeded, Default::default())),
+        last_suffix: known().filter_map(suffix).max().unwrap_or(0),
+    }
+}
+
+#[test]
+fn ids_stay_unique_however_far_behind_the_proposers_are() {
+    for seed in 0..seeds() {
+        let (mut harness, mut rng) = (Harness::new(1), Rng(seed << 32));
+        let archived_summaries = rng.below(6) as u32;
+        let ruleset = Ruleset { archived_summaries, ..Ruleset::current() };
+        harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
+        let (mut batches, mut ended, mut taken) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for _ in 0..100 {
+            if rng.chance(30) {
+                let (runs, ids) = ended.drain(..ended.len().min(rng.below(4) as usize)).unzip();
+                harness.apply(vec![Command::Archived { runs }]);
+                batches.push(ids);
+                continue;
+            }
+            let id = if rng.chance(50) { "a".to_owned() } else { format!("a-{}", rng.below(40)) };
+            let position = batches.len().saturating_sub(rng.below(4) as usize);
+            let (history, is_generated_id) = (lookup(&batches, position, &id), rng.chance(50));
+            let submit = harness.submission(&id, &graph(&[stub("a")]), &[]);
+            let submit = Command::Submit(SubmitRun { history, is_generated_id, ..submit });
+            match harness.apply(vec![submit]).remove(0) {
+                Reply::Submitted { run, number } => {
+                    assert!(taken.insert(run.clone()), "seed {seed}: two runs have the id {run}");
+                    ended.push((number, run));
+                }
+                Reply::Refused(Refusal::RunIdTaken { run }) => {
+                    assert!(!is_generated_id && taken.contains(&run), "seed {seed}: {run}");
+                }
+                Reply::Refused(Refusal::StaleHistory) => {
+                    assert!(position < batches.len(), "seed {seed}: a current index was refused");
+                }
+                reply => panic!("seed {seed}: {reply:?}"),
+            }
+        }
+    }
 }
 
 #[test]
