@@ -186,7 +186,7 @@ impl RunBackend for ClusterBackend {
         }
         let run = self.live.launch(&launch, Some(&self.history))?;
         // The run is accepted even if its warnings cannot be computed.
-        let warnings = self.live.unschedulable_steps(&run).unwrap_or_default();
+        let warnings = self.live.monotonic().unschedulable_steps(&run).unwrap_or_default();
         Ok(StartedRun { warnings, ..StartedRun::detached(run) })
     }
 

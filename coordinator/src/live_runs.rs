@@ -57,6 +57,11 @@ impl LiveRuns {
         LiveRuns { handle, logs, closed: never(), failure: Arc::new(failure) }
     }
 
+    /// See [`DriverHandle::monotonic`].
+    pub(crate) fn monotonic(&self) -> LiveRuns {
+        LiveRuns { handle: self.handle.monotonic(), ..self.clone() }
+    }
+
     pub(crate) fn stopped_error(&self, stopped: DriverStopped) -> Error {
         let error = Error::from(stopped);
         match (self.failure)() {

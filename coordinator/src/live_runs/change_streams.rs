@@ -20,7 +20,7 @@ use crate::raft::handle::{HoldGuard, WatchFilter, WatchItem};
 
 /// Changes that wait for a slow reader; beyond that this thread blocks, and the driver drops and
 /// counts events.
-const CHANGES_MAX: usize = 1 << 10;
+const CHANGES_MAX: usize = 256;
 /// Events that share one read of the state.
 const EVENTS_PER_READ: usize = 256;
 
@@ -30,6 +30,7 @@ pub fn watch(
     detail: WatchDetail,
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
+    let live = &live.monotonic();
     let events = live.subscribe(number)?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
@@ -47,6 +48,7 @@ pub fn watch_after(
     after: LogIndex,
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
+    let live = &live.monotonic();
     // Subscribe before copying. A change in between is deduplicated by its index.
     let events = live.subscribe(number)?;
     let (changes, receiver) = bounded(CHANGES_MAX);

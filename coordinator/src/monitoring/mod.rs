@@ -26,7 +26,7 @@ use crate::history::ClusterHistory;
 use crate::pipelines::Pipelines;
 use crate::quarantine::Quarantine;
 use crate::raft::backup::Backups;
-use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::handle::{Consistency, DriverHandle, DriverInput, StateRead};
 use crate::raft::peers::{LeaderLocation, Roster};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,10 +124,11 @@ impl Monitor {
         let driver = &self.subjects.driver;
         let response = pending.get_or_insert_with(|| {
             let ((sender, response), quarantine) = (bounded(1), driver.quarantine().clone());
-            // If the driver has stopped, the process is about to exit.
-            let _ = driver.send(DriverInput::Read(Box::new(move |state, _| {
+            let read: StateRead = Box::new(move |state, _| {
                 let _ = sender.send(ClusterFacts::read(state, &quarantine));
-            })));
+            });
+            // If the driver has stopped, the process is about to exit.
+            let _ = driver.send(DriverInput::Read(read, Consistency::Linearizable));
             response
         });
         let facts = response.recv_timeout(READ_TIMEOUT).ok()?;

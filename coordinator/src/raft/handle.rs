@@ -38,7 +38,7 @@ pub struct SavedSnapshot {
 /// An input of the driver.
 pub enum DriverInput {
     Propose(Vec<Proposal>),
-    Read(StateRead),
+    Read(StateRead, Consistency),
     Inspect(Inspection),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     CopyRuns(Vec<RunId>, Box<dyn FnOnce(State) + Send>),
@@ -70,6 +70,15 @@ pub type ReplySender = Option<Sender<Reply>>;
 
 /// A read of the state, run on the driver's thread.
 pub type StateRead = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
+
+/// Which changes a read sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// All that were acknowledged before it. This costs a round trip to a majority.
+    Linearizable,
+    /// All that this member has applied, and so all that its earlier replies and events have shown.
+    Monotonic,
+}
 
 /// A look at this member's state for metrics. Unlike a read, it does not ask the leader.
 pub type Inspection = Box<dyn FnOnce(&State, &QueueClock) + Send>;
@@ -130,6 +139,7 @@ pub struct DriverHandle {
     inputs: Sender<DriverInput>,
     holds: Holds,
     quarantine: Quarantine,
+    consistency: Consistency,
 }
 
 /// The number of holds on each run.
@@ -162,7 +172,13 @@ impl DriverHandle {
         // Unbounded, yet small: each client waits for its reply, and the disk and the links have at
         // most one message each in flight.
         let (inputs, receiver) = unbounded();
-        (DriverHandle { inputs, holds: Holds::default(), quarantine }, receiver)
+        let consistency = Consistency::Linearizable;
+        (DriverHandle { inputs, holds: Holds::default(), quarantine, consistency }, receiver)
+    }
+
+    /// A handle for the rest of a request, after a linearizable read or a proposal.
+    pub fn monotonic(&self) -> DriverHandle {
+        DriverHandle { consistency: Consistency::Monotonic, ..self.clone() }
     }
 
     /// The runs that background threads must skip.
@@ -204,8 +220,8 @@ impl DriverHandle {
         replies.into_iter().map(|reply| reply.recv().map_err(|_| DriverStopped)).collect()
     }
 
-    /// Runs a linearizable read on the driver's thread; keep it short. If the caller is isolated,
-    /// so is the read, and its panic continues in the caller.
+    /// Runs a read on the driver's thread; keep it short. If the caller is isolated, so is the
+    /// read, and its panic continues in the caller.
     pub fn read<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
@@ -238,7 +254,7 @@ impl DriverHandle {
             // The client may have gone away meanwhile.
             let _ = sender.send(result);
         };
-        self.send(DriverInput::Read(Box::new(read)))?;
+        self.send(DriverInput::Read(Box::new(read), self.consistency))?;
         let result = reply.recv().map_err(|_| DriverStopped)?;
         let result = result.unwrap_or_else(|panicked| panicked.resume());
         result.downcast().map(|result| *result).map_err(|_| DriverStopped)
@@ -268,7 +284,8 @@ impl DriverHandle {
 
     /// Subscribes to events from now on.
     pub fn watch(&self, filter: WatchFilter) -> Result<Subscription, DriverStopped> {
-        let (events, receiver) = bounded(WATCHER_BACKLOG_MAX);
+        // The driver enforces the bound: a bounded channel would allocate all of it at once.
+        let (events, receiver) = unbounded();
         let alive = Arc::new(());
         self.send(DriverInput::Watch(filter, events, Arc::downgrade(&alive)))?;
         Ok(Subscription { events: receiver, _alive: alive })

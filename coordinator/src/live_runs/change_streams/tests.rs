@@ -37,7 +37,7 @@ fn serve() -> LiveRuns {
                         proposal.reply_to.unwrap().send(reply).unwrap();
                     }
                 }
-                DriverInput::Read(read) => read(&state, &RunningTrials::default),
+                DriverInput::Read(read, _) => read(&state, &RunningTrials::default),
                 DriverInput::Watch(_, events, _) => watcher = Some(events),
                 _ => {}
             }

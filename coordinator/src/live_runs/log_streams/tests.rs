@@ -62,7 +62,7 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
                         proposal.reply_to.unwrap().send(reply).unwrap();
                     }
                 }
-                DriverInput::Read(read) => {
+                DriverInput::Read(read, _) => {
                     reads.fetch_add(1, Ordering::SeqCst);
                     read(&state, &RunningTrials::default);
                 }

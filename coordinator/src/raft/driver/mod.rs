@@ -28,7 +28,7 @@ use crate::background::run_sinks::AlertDispatcher;
 use crate::history::archiver::Archiver;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
-use crate::raft::handle::{DriverInput, StateRead, WatchFilter};
+use crate::raft::handle::{Consistency, DriverInput, StateRead, WatchFilter};
 use crate::raft::peers::{FailureCause, PeerInput, Peers, ReceivedSnapshot};
 use crate::raft::worker_transport::WorkerTransport;
 
@@ -197,7 +197,10 @@ impl<L: WorkerTransport> Driver<L> {
                     .into_iter()
                     .for_each(|proposal| member.propose(proposal.command, proposal.reply_to));
             }
-            DriverInput::Read(read) => member.read(read),
+            DriverInput::Read(read, Consistency::Linearizable) => member.read(read),
+            DriverInput::Read(read, Consistency::Monotonic) => {
+                read(member.state(), &|| member.running_trials());
+            }
             DriverInput::Inspect(inspect) => inspect(member.state(), &self.instruments.queue_clock),
             DriverInput::Freeze(callback) => callback(member.freeze()),
             DriverInput::CopyRuns(runs, callback) => callback(member.clone_runs(&runs)),

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Weak;
 
-use crossbeam_channel::{Sender, TrySendError};
+use crossbeam_channel::Sender;
 use dagmar_common::ids::RunNo;
 use dagmar_coordinator_core::effect::RunEvent;
 
-use crate::raft::handle::{WatchFilter, WatchItem};
+use crate::raft::handle::{WATCHER_BACKLOG_MAX, WatchFilter, WatchItem};
 
 #[derive(Default)]
 pub struct Watchers {
@@ -114,14 +114,11 @@ impl Watcher {
 
     /// Sends without blocking. If the channel is full, counts `missed` events as dropped.
     fn try_send(&mut self, item: WatchItem, missed: u64) -> bool {
-        match self.events.try_send(item) {
-            Ok(()) => true,
-            Err(TrySendError::Full(_)) => {
-                self.dropped = missed;
-                true
-            }
-            Err(TrySendError::Disconnected(_)) => false,
+        if self.events.len() < WATCHER_BACKLOG_MAX {
+            return self.events.send(item).is_ok();
         }
+        self.dropped = missed;
+        self.alive.strong_count() > 0
     }
 }
 
@@ -129,7 +126,7 @@ impl Watcher {
 mod tests {
     use std::sync::Arc;
 
-    use crossbeam_channel::bounded;
+    use crossbeam_channel::{bounded, unbounded};
     use dagmar_common::ids::{LogIndex, NodeNo, SectionNo};
     use dagmar_common::record::{NodeStatus, RunStatus};
     use dagmar_common::time::WallTime;
@@ -159,15 +156,16 @@ mod tests {
 
     #[test]
     fn a_lagging_watcher_is_reset_once_it_has_capacity_and_then_continues() {
-        let (events, watched) = bounded(2);
+        let ((events, watched), alive) = (unbounded(), Arc::new(()));
         let mut watchers = Watchers::default();
-        watchers.add(WatchFilter::Lifecycle, events, Weak::new());
-        for run in 1..=4 {
+        watchers.add(WatchFilter::Lifecycle, events, Arc::downgrade(&alive));
+        for run in 0..WATCHER_BACKLOG_MAX as u64 + 2 {
             watchers.publish(&started(run));
         }
         assert!(watchers.send_resets(), "the channel is full");
         let first = watched.try_iter().collect::<Vec<_>>();
-        assert!(matches!(first[..], [WatchItem::Event(_), WatchItem::Event(_)]));
+        assert_eq!(first.len(), WATCHER_BACKLOG_MAX);
+        assert!(first.iter().all(|item| matches!(item, WatchItem::Event(_))));
         assert!(!watchers.send_resets());
         watchers.publish(&started(5));
         let rest = watched.try_iter().collect::<Vec<_>>();
