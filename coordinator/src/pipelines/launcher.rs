@@ -91,12 +91,14 @@ impl LauncherThread {
         let roster = self.roster.as_ref();
         if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
             self.last_time = None;
+            self.backoffs.clear();
+            self.pipelines.launch_errors().clear();
             return Ok(false);
         }
         let now = trusted_time(clock::wall(), roster.and_then(|roster| roster.quorum_time()));
         let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
         let read = move |state: &State| (state.trigger_work(now, may_be_ahead), state.launches());
-        let (work, launches) = self.pipelines.driver.read(read)?;
+        let (work, launches) = self.pipelines.driver.monotonic().read(read)?;
         let mut commands = Vec::new();
         for work in work {
             match isolated(|| work.commands(now)) {
@@ -122,9 +124,17 @@ impl LauncherThread {
                 |it: &Launch| Some((it.clone(), isolated(|| pipelines.launch(it, now)).err()?));
             (launches[0].name.clone(), launches.iter().find_map(launch))
         });
+        let has_failures = failures.iter().any(|(_, failure)| failure.is_some());
+        let remaining =
+            if has_failures { self.pipelines.driver.read(State::launches)? } else { Vec::new() };
+        let remaining: BTreeMap<&str, &[Launch]> =
+            remaining.chunk_by(|a, b| a.name == b.name).map(|it| (&*it[0].name, it)).collect();
+        let is_due =
+            |launch: &Launch| remaining.get(&*launch.name).is_some_and(|it| it.contains(launch));
         let mut has_progressed = false;
         for (name, failure) in failures {
             match failure {
+                Some((launch, _)) if !is_due(&launch) => has_progressed = true,
                 Some((launch, error)) => has_progressed |= self.on_failure(launch, &error)?,
                 None => {
                     self.backoffs.remove(&name);
@@ -138,9 +148,6 @@ impl LauncherThread {
 
     /// Returns whether the launch is out of the way.
     fn on_failure(&mut self, launch: Launch, error: &Error) -> Result<bool, Error> {
-        if !self.pipelines.driver.read(State::launches)?.contains(&launch) {
-            return Ok(true);
-        }
         self.report(&launch.name, error);
         // A run that cannot be retried must not hold up the other partitions. Any other failure
         // concerns the whole pipeline, whose runs stay due until it is fixed.
@@ -155,11 +162,12 @@ impl LauncherThread {
         Ok(false)
     }
 
-    /// Notifies once for each reason.
+    /// Notifies once for each kind of error, whose message may have changing numbers.
     fn report(&self, name: &Arc<str>, error: &Error) {
         let text = format!("cannot start a run of {name}: {error}");
-        if self.pipelines.launch_errors().insert(name.clone(), text.clone()).as_ref() != Some(&text)
-        {
+        let reported = Error::new(error.code, text.clone());
+        let previous = self.pipelines.launch_errors().insert(name.clone(), reported);
+        if previous.is_none_or(|previous| previous.code != error.code) {
             tracing::warn!("{text}");
             self.run_sinks.notify_event("pipeline.blocked", &text);
         }

@@ -39,7 +39,7 @@ pub struct Pipelines {
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
     /// Why this leader cannot start the due runs of a pipeline, by name.
-    pub launch_errors: Mutex<BTreeMap<Arc<str>, String>>,
+    pub launch_errors: Mutex<BTreeMap<Arc<str>, Error>>,
 }
 
 impl Pipelines {
@@ -83,7 +83,7 @@ impl Pipelines {
         }
     }
 
-    fn launch_errors(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, String>> {
+    fn launch_errors(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Error>> {
         self.launch_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
