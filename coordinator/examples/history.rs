@@ -15,7 +15,7 @@ use dagmar_common::value::Value;
 use dagmar_coordinator::history::SEGMENT_BYTES;
 use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::archive;
-use dagmar_runs::history::segment::{EntryKind, HistorySegmentWriter};
+use dagmar_runs::history::segment::{EntryKind, HistoryEntry, HistorySegmentWriter};
 use dagmar_storage::SharedStore;
 
 const PIPELINES: u64 = 10_000;
@@ -27,11 +27,15 @@ fn main() -> anyhow::Result<()> {
     let (count, runtime): (u64, _) = (count.parse()?, tokio::runtime::Runtime::new()?);
     let store = SegmentStore::new(SharedStore::open(&url)?, runtime.handle().clone());
 
-    let segment = store.list()?.pop_first().context("the store has no finished run")?;
-    let contents = store.contents(&segment)?;
-    let is_archive = |kind: &EntryKind| matches!(kind, EntryKind::Archive { .. });
-    let entry = contents.iter().find(|it| is_archive(&it.kind)).context("no finished run")?;
-    let template = store.open(&segment, entry)?;
+    let is_complete =
+        |it: &&HistoryEntry| matches!(it.kind, EntryKind::Archive { lacks_output: false, .. });
+    let find = |segment| {
+        let contents = store.contents(&segment).ok()?;
+        Some((segment, contents.iter().find(is_complete)?.clone(), contents))
+    };
+    let found = store.list()?.into_iter().find_map(find);
+    let (segment, entry, contents) = found.context("the store has no finished run")?;
+    let template = store.open(&segment, &entry)?;
     let (graph, entries) = (template.graph()?, template.entries().collect::<Result<Vec<_>, _>>()?);
     let output =
         contents.iter().find(|it| it.run == entry.run && matches!(it.kind, EntryKind::Output(_)));

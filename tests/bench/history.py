@@ -4,7 +4,7 @@
     python3 tests/bench/history.py DAGMAR GENERATOR
 
 GENERATOR is the example `history` of dagmar-coordinator. The environment sets the sizes: RUNS is the
-length of the history (4,000,000, which needs 10 GB), and LOAD_SECONDS that of each load (600).
+length of the history (at least 200,000; by default 4,000,000, which needs 15 GB), and LOAD_SECONDS that of the load (600).
 """
 
 import base64
@@ -44,16 +44,16 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(directory)
         try:
-            report("empty", measure_runs(cluster))
+            report("empty", measure_runs(cluster, LOAD_SECONDS / 10 if RUNS else LOAD_SECONDS))
             if RUNS:
                 measure_history(cluster)
         finally:
             cluster.dev("stop")
 
 
-def measure_runs(cluster):
+def measure_runs(cluster, seconds):
     latencies = [timed(cluster.run) for _ in range(200)]
-    deadline, backlogs, cpu = time.time() + LOAD_SECONDS, [], cluster.cpu_seconds()
+    deadline, backlogs, cpu = time.time() + seconds, [], cluster.cpu_seconds()
 
     def client(_):
         count = 0
@@ -70,7 +70,7 @@ def measure_runs(cluster):
         count = sum(counts)
     return (
         f"submit to result {statistics.median(latencies) * 1000:.1f} ms (target: 10); "
-        f"{count / LOAD_SECONDS:.0f} runs/s (300) with a backlog of at most {max(backlogs):.1f} s (5); "
+        f"{count / seconds:.0f} runs/s (300) with a backlog of at most {max(backlogs):.1f} s (5); "
         f"{(cluster.cpu_seconds() - cpu) / count * 1000:.2f} ms of coordinator CPU for each run; "
         f"{cluster.memory_mb():.0f} MB in the largest coordinator (300)"
     )
@@ -85,11 +85,11 @@ def measure_history(cluster):
     report("history", f"{RUNS} runs in {len(segments)} objects of {size:.1f} GB, written in {seconds:.0f} s")
     started = time.time()
     cluster.start_all()
-    wait_until(lambda: all("rebuilt the index" in cluster.log(name) for name in COORDINATORS) or size < 0.3)
+    wait_until(lambda: all("rebuilt the index" in cluster.log(name) for name in COORDINATORS))
     size = os.path.getsize(f"{cluster.data}/coordinator-1/index") / 1e9
     report("index", f"{size:.1f} GB, built on all three coordinators at once in {time.time() - started:.0f} s")
 
-    report("with the history", measure_runs(cluster))
+    report("with the history", measure_runs(cluster, LOAD_SECONDS))
     for name, request in FILTERS.items():
         times = [timed(cluster.call, "RunService/ListRuns", pageSize=50, **request) for _ in range(21)]
         report(f"page, filter: {name}", f"{statistics.median(times) * 1000:.1f} ms (target: 50)")
