@@ -256,7 +256,10 @@ impl ArchiveFiles {
     ) -> Result<T, Error> {
         decode(&self.read(name)?).map_err(|error| match self {
             ArchiveFiles::Directory(dir) => damaged(&dir.join(name), &error),
-            ArchiveFiles::Packed(packed) => decode_error(&packed.name, &error),
+            ArchiveFiles::Packed(packed) => {
+                (packed.on_damage)();
+                decode_error(&packed.name, &error)
+            }
         })
     }
 }

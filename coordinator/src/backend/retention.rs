@@ -137,7 +137,7 @@ impl Retention for ClusterBackend {
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(runs, Tombstone { attempts, blobs, since }.encode().as_bytes())?;
         self.apply_removals()?;
-        self.history.erase_removed_runs()
+        self.history.erase(runs)
     }
 
     fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error> {
@@ -161,12 +161,19 @@ impl ClusterBackend {
     pub(crate) fn apply_removals(&self) -> Result<(), Error> {
         let index = self.history.index();
         while let removals @ [_, ..] = &index.pending_removals(BATCH_RUNS)?[..] {
+            let mut has_purged = false;
             for removal in removals {
                 let details = self.history.read_body(removal)?;
                 let text = details.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
                 if let Some(tombstone) = text.as_deref().and_then(Tombstone::decode) {
                     self.purge(&tombstone)?;
+                    has_purged = true;
                 }
+            }
+            // Once for all, since a new index has every past removal.
+            if has_purged {
+                self.blobs.prune_cache()?;
+                self.live.handle.compact_log()?;
             }
             self.blobs
                 .remove_local_checkpoints(&removals.iter().map(|it| it.run.clone()).collect())?;
@@ -227,9 +234,7 @@ impl ClusterBackend {
     fn purge(&self, tombstone: &Tombstone) -> Result<(), Error> {
         self.blobs.remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
         self.output.redact(&tombstone.attempts, clock::system(tombstone.since))?;
-        self.output.tombstones.add(tombstone)?;
-        self.blobs.prune_cache()?;
-        Ok(self.live.handle.compact_log()?)
+        self.output.tombstones.add(tombstone)
     }
 
     /// Takes an ended run out of the state without archiving it.

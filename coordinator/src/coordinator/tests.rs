@@ -16,7 +16,7 @@ use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;
 use dagmar_proto::v1;
 use dagmar_runs::{RunHistory, Runs};
-use dagmar_storage::log_segments;
+use dagmar_storage::{SharedStore, log_segments};
 use tokio::runtime::Runtime;
 
 use super::*;
@@ -62,11 +62,15 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 impl TestCoordinator {
     fn open(data_dir: &Path) -> Self {
+        Self::with_store(data_dir, SegmentStore::local(data_dir, RUNTIME.handle().clone()).unwrap())
+    }
+
+    fn with_store(data_dir: &Path, store: SegmentStore) -> Self {
         let (handle, inputs) = DriverHandle::new();
         let logs = Arc::new(WorkerLogs::open(&data_dir.join("output")).unwrap());
         let history = ClusterHistory::start(HistoryConfig {
             data_dir,
-            store: SegmentStore::local(data_dir, RUNTIME.handle().clone()).unwrap(),
+            store,
             cache_bytes: 1 << 20,
             logs: logs.clone(),
             driver: handle.clone(),
@@ -235,6 +239,30 @@ fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
 }
 
 #[test]
+fn a_generated_id_does_not_wait_for_a_rebuild() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    cluster.submit("first").unwrap();
+    cluster.wait_until_archived();
+    let large = std::fs::File::create(data_dir.path().join("large")).unwrap();
+    large.set_len(1 << 30).unwrap();
+    // The rebuild cannot end before this transaction does.
+    let during_transaction = std::iter::from_fn(|| {
+        let segment = data_dir.path().join("history/00000000000000000001-ff");
+        std::fs::rename(data_dir.path().join("large"), segment).unwrap();
+        assert_eq!(cluster.history.refresh().unwrap_err().code, Code::Busy);
+        let generated = Submission { is_id_generated: true, ..submission("new", 1, waiting()) };
+        let run = cluster.service.submit(generated.into()).unwrap().run;
+        let suffix: i64 = run.as_str().strip_prefix("new-").unwrap().parse().unwrap();
+        assert!(suffix > 1_700_000_000_000, "{run}");
+        None
+    });
+    // The next round is seconds away.
+    cluster.history.refresh().unwrap();
+    cluster.history.index().update(&[], during_transaction).unwrap();
+}
+
+#[test]
 fn a_damaged_segment_stops_garbage_collection_and_nothing_else() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());
@@ -247,6 +275,64 @@ fn a_damaged_segment_stops_garbage_collection_and_nothing_else() {
     cluster.submit("new").unwrap();
     cluster.wait_until_archived();
     assert_eq!(cluster.listed(), ["new", "intact"]);
+}
+
+#[test]
+fn a_corrupt_run_is_reported_until_it_is_removed_and_blocks_no_other_removal() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    let corrupt = cluster.submit("corrupt").unwrap();
+    cluster.wait_until_archived();
+    let segment = cluster.history.index().segments().unwrap().pop_first().unwrap();
+    cluster.submit("intact").unwrap();
+    cluster.wait_until_archived();
+    drop(cluster);
+    let path = data_dir.path().join("history").join(segment.name);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[0] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+
+    let cluster = TestCoordinator::open(data_dir.path());
+    let health = || cluster.history.refresh().map(|()| cluster.history.health_error()).unwrap();
+    assert_eq!(health(), None);
+    let read = cluster.service.run_log(&corrupt).and_then(|log| log.entries.collect());
+    assert_eq!(read.map(|_: Vec<_>| ()).unwrap_err().code, Code::Damaged);
+    assert!(health().unwrap().details[0].ends_with("the archive of corrupt is corrupt"));
+    for run in ["intact", "corrupt"] {
+        let request = v1::RemoveRunsRequest { run_ids: vec![run.into()], ..Default::default() };
+        cluster.service.remove(request).unwrap();
+    }
+    assert_eq!(health(), None);
+}
+
+#[test]
+fn an_empty_mount_point_is_not_taken_for_the_store() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let [mounted, aside] = ["store", "aside"].map(|name| data_dir.path().join(name));
+    std::fs::create_dir(&mounted).unwrap();
+    let store = SharedStore::open(&format!("file://{}", mounted.display())).unwrap();
+    RUNTIME.block_on(store.probe(Some("name"))).unwrap();
+    let store = SegmentStore::named(store, RUNTIME.handle().clone());
+    let cluster = TestCoordinator::with_store(data_dir.path(), store);
+    cluster.submit("before").unwrap();
+    cluster.wait_until_archived();
+
+    std::fs::rename(&mounted, &aside).unwrap();
+    std::fs::create_dir(&mounted).unwrap();
+    assert!(cluster.history.refresh().is_err());
+    assert_eq!(cluster.submit("before"), Err(Code::RunIdTaken));
+    cluster.submit("during").unwrap();
+    while !mounted.join("history").exists() {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    std::fs::rename(&mounted, data_dir.path().join("hidden")).unwrap();
+    while std::fs::rename(&aside, &mounted).is_err() {
+        // The archiver has created the directory again.
+        let _ = std::fs::remove_dir_all(&mounted);
+    }
+    cluster.wait_until_archived();
+    cluster.history.refresh().unwrap();
+    assert_eq!(cluster.listed(), ["during", "before"]);
 }
 
 /// A graph whose run waits for a worker.

@@ -264,7 +264,7 @@ fn segment_store(
     let Some(shared) = shared else {
         return SegmentStore::local(data_dir, runtime.handle().clone());
     };
-    let store = SegmentStore::new(shared.store.clone(), runtime.handle().clone());
+    let store = SegmentStore::named(shared.store.clone(), runtime.handle().clone());
     store.take_over(data_dir).map(|()| store)
 }
 

@@ -98,7 +98,7 @@ fn write_batch(
         let runs = numbers.into_iter().filter_map(|run| state.run(run));
         (runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(), state.history_position())
     })?;
-    let (state, running_trials) = history.driver().copy_of_runs(ids)?;
+    let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
     let mut runs = unwritten.into_iter().peekable();
     while runs.peek().is_some() {
         let (mut writer, mut added) = (history.writer()?, Vec::new());

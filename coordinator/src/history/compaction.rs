@@ -1,10 +1,10 @@
 //! Rewriting segments, to merge small ones and to drop the bytes of removed runs.
 
 use std::collections::{BTreeSet, HashSet};
-use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::MutexGuard;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
 use dagmar_common::time::WallTime;
 use dagmar_runs::history::segment::EntryKind;
 use dagmar_runs::history::segment_index::StoredSegment;
@@ -15,8 +15,6 @@ use super::{ClusterHistory, SEGMENT_BYTES};
 /// Segments are merged when this many have a similar size, so a run is rewritten at most 3 times.
 const FAN_IN: u64 = 16;
 const SOURCES_MAX: usize = 256;
-/// The size of one read from a segment that is being copied.
-const READ_AHEAD_BYTES: u64 = 8 << 20;
 
 /// The small segments to merge next; empty if there are too few.
 fn plan_merge<'a>(segments: impl Iterator<Item = &'a StoredSegment> + Clone) -> Vec<StoredSegment> {
@@ -36,40 +34,39 @@ fn plan_merge<'a>(segments: impl Iterator<Item = &'a StoredSegment> + Clone) -> 
     Vec::new()
 }
 
-/// The leader's background compaction.
-#[derive(Default)]
-pub(super) struct Compactor {
-    /// Segments that cannot be copied, and must not hold up the others.
-    corrupt: BTreeSet<StoredSegment>,
-}
-
-impl Compactor {
-    /// Writes at most one segment. Returns whether more may be due.
-    pub fn compact(&mut self, history: &ClusterHistory) -> Result<bool, Error> {
-        let _guard = history.lock_segments();
-        let stale = history.index().segments_with_removed_runs()?;
-        let sources = match stale.difference(&self.corrupt).next() {
-            Some(segment) => vec![segment.clone()],
-            None => plan_merge(history.index().segments()?.difference(&self.corrupt)),
-        };
-        if sources.is_empty() {
-            return Ok(false);
-        }
-        let rewritten = rewrite(history, &sources, None, &mut self.corrupt);
-        rewritten.map(|()| true)
-    }
-}
-
 impl ClusterHistory {
-    /// Deletes the bytes of all removed runs from the store and the cache.
-    pub fn erase_removed_runs(&self) -> Result<(), Error> {
-        self.rewrite_each(None, || self.index().segments_with_removed_runs())
+    /// One step of the leader's background compaction. Returns whether more may be due.
+    pub(super) fn compact(&self) -> Result<bool, Error> {
+        let mut rewriter = Rewriter::new(self)?;
+        // A corrupt segment must not hold up the others.
+        let (damaged, stale) =
+            (self.0.damaged.segments(), self.index().segments_with_removed_runs()?);
+        let sources = match stale.difference(&damaged).next() {
+            Some(segment) => vec![segment.clone()],
+            None => plan_merge(self.index().segments()?.difference(&damaged)),
+        };
+        if sources.is_empty() { Ok(false) } else { rewriter.rewrite(&sources, None).map(|()| true) }
+    }
+
+    /// Deletes the bytes of some removed runs from the store and the cache.
+    pub fn erase(&self, removed: &BTreeSet<RunId>) -> Result<(), Error> {
+        let mut result = Ok(());
+        for run in removed {
+            let erased = self.rewrite_each(None, || {
+                Ok(&self.index().segments_of(run)? & &self.index().segments_with_removed_runs()?)
+            });
+            match erased {
+                Err(error) if error.code == Code::Damaged => result = Err(error),
+                erased => erased?,
+            }
+        }
+        result
     }
 
     /// Forgets the runs that were removed before a time, whose ids are then free.
     pub fn forget_removals(&self, before: WallTime) -> Result<(), Error> {
         // Otherwise such a run would come back.
-        self.erase_removed_runs()?;
+        self.rewrite_each(None, || self.index().segments_with_removed_runs())?;
         self.rewrite_each(Some(before), || self.index().segments_with_removals_before(before))
     }
 
@@ -81,59 +78,70 @@ impl ClusterHistory {
     ) -> Result<(), Error> {
         let (mut corrupt, mut result) = (BTreeSet::new(), Ok(()));
         loop {
-            let _guard = self.lock_segments();
+            let mut rewriter = Rewriter::new(self)?;
             let Some(segment) = select()?.difference(&corrupt).next().cloned() else {
                 return result;
             };
-            match rewrite(self, &[segment], forget_before, &mut corrupt) {
-                Err(error) if error.code == Code::Damaged => result = Err(error),
+            match rewriter.rewrite(std::slice::from_ref(&segment), forget_before) {
+                Err(error) if error.code == Code::Damaged => {
+                    corrupt.insert(segment);
+                    result = Err(error);
+                }
                 rewritten => rewritten?,
             }
         }
     }
 }
 
-/// Replaces segments by one that has their entries, except those of removed runs. A source that is
-/// corrupt is added to `corrupt`.
-fn rewrite(
-    history: &ClusterHistory,
-    sources: &[StoredSegment],
-    forget_before: Option<WallTime>,
-    corrupt: &mut BTreeSet<StoredSegment>,
-) -> Result<(), Error> {
-    let (mut writer, mut copied) = (history.writer()?, HashSet::new());
-    for source in sources {
-        let window = Mutex::new((0..0, Vec::new()));
-        let read = |range: Range<u64>| {
-            let (covered, bytes) = &mut *window.lock().unwrap_or_else(PoisonError::into_inner);
-            if range.start < covered.start || range.end > covered.end {
-                let ahead = source.bytes.min(range.start + READ_AHEAD_BYTES);
-                let wanted = range.start..range.end.max(ahead);
-                *bytes = history.store().read(source, wanted.clone())?;
-                *covered = wanted;
-            }
-            let offset = (range.start - covered.start) as usize;
-            Ok(bytes[offset..][..(range.end - range.start) as usize].to_vec())
-        };
-        let mut copy = || {
-            for entry in history.index().without_removed(history.store().contents(source)?)? {
-                let is_forgotten =
-                    matches!(entry.kind, EntryKind::Removal(time) if Some(time) < forget_before);
-                let kind = std::mem::discriminant(&entry.kind);
-                let identity = (entry.run.clone(), entry.generation, kind, entry.checksum);
-                if !is_forgotten && copied.insert(identity) {
-                    writer.copy(entry, &read)?;
-                }
-            }
-            Ok::<(), Error>(())
-        };
-        if let Err(error) = copy() {
-            corrupt.extend((error.code == Code::Damaged).then(|| source.clone()));
-            return Err(error.at(history.store().describe(source)));
+/// The exclusive right to replace segments.
+struct Rewriter<'a> {
+    history: &'a ClusterHistory,
+    undeleted: MutexGuard<'a, Vec<StoredSegment>>,
+}
+
+impl<'a> Rewriter<'a> {
+    /// Fails until the sources of the last rewrite are deleted: a store that denies deletions
+    /// would otherwise get another copy of them in each round.
+    fn new(history: &'a ClusterHistory) -> Result<Self, Error> {
+        let mut rewriter = Rewriter { history, undeleted: history.lock_segments() };
+        if !rewriter.undeleted.is_empty() {
+            history.store().delete(&rewriter.undeleted)?;
+            // The index has found them again in the meantime.
+            history.drop_and_add(&rewriter.undeleted, None)?;
+            rewriter.undeleted.clear();
         }
+        Ok(rewriter)
     }
-    let position = sources.iter().filter_map(position_of).max().unwrap_or_default();
-    history.replace(sources, writer, position)
+
+    /// Replaces segments by one that has their entries, except those of removed runs.
+    fn rewrite(
+        &mut self,
+        sources: &[StoredSegment],
+        forget_before: Option<WallTime>,
+    ) -> Result<(), Error> {
+        let (history, store) = (self.history, self.history.store());
+        let (mut writer, mut copied) = (history.writer()?, HashSet::new());
+        for source in sources {
+            let read = store.sequential_reader(source);
+            let mut copy = || {
+                for entry in history.index().without_removed(store.contents(source)?)? {
+                    let is_forgotten = matches!(entry.kind, EntryKind::Removal(time) if Some(time) < forget_before);
+                    let kind = std::mem::discriminant(&entry.kind);
+                    let identity = (entry.run.clone(), entry.generation, kind, entry.checksum);
+                    if !is_forgotten && copied.insert(identity) {
+                        writer.copy(entry, &read)?;
+                    }
+                }
+                Ok(())
+            };
+            copy().map_err(|error| {
+                history.suspect_if_damaged(source, error).at(store.describe(source))
+            })?;
+        }
+        let position = sources.iter().filter_map(position_of).max().unwrap_or_default();
+        history.drop_and_add(sources, history.upload(writer, position)?)?;
+        store.delete(sources).inspect_err(|_| *self.undeleted = sources.to_vec())
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ pub(crate) mod archiver;
 mod backlog;
 mod cache;
 mod compaction;
+mod damage;
 mod output;
 pub mod store;
 mod sync;
@@ -20,6 +21,8 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
+use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::{Command, HistoryLookup};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::{clock, spawn_thread};
@@ -28,7 +31,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::history::IndexedHistory;
 use dagmar_runs::history::segment::{EntryKind, HistorySegmentWriter, PackedArchive};
 use dagmar_runs::history::segment_index::{
-    BodyKey, BodyKind, BodyLocation, SegmentIndex, StoredSegment,
+    BodyKey, BodyKind, BodyLocation, SegmentContents, SegmentIndex, StoredSegment,
 };
 use dagmar_runs::logs::LogReader;
 use dagmar_storage::files;
@@ -36,6 +39,7 @@ pub use output::OUTPUT_GRACE_PERIOD;
 
 use self::backlog::Backlog;
 use self::cache::BlockCache;
+use self::damage::DamagedSegments;
 use self::store::SegmentStore;
 use self::sync::Rounds;
 use crate::raft::handle::DriverHandle;
@@ -68,13 +72,14 @@ struct Shared {
     cache: BlockCache,
     backlog: Backlog,
     rounds: Rounds,
+    damaged: DamagedSegments,
     logs: Arc<WorkerLogs>,
     driver: DriverHandle,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// Held from the proposal of a change until the index has its position.
     commit_lock: Mutex<()>,
-    /// Held while segments leave the index.
-    segments_lock: Mutex<()>,
+    /// Held while segments leave the index. It has those that were replaced, but not yet deleted.
+    segments_lock: Mutex<Vec<StoredSegment>>,
 }
 
 const INDEX_FILE: &str = "index";
@@ -95,6 +100,7 @@ impl ClusterHistory {
             cache: BlockCache::new(data_dir.join(CACHE_DIR), cache_bytes)?,
             backlog: Backlog::default(),
             rounds: Rounds::new(wake),
+            damaged: DamagedSegments::default(),
             logs,
             driver,
             is_leader,
@@ -127,9 +133,9 @@ impl ClusterHistory {
         self.0.rounds.rebuild_error()
     }
 
-    /// Why the index lacks some of the runs in the store.
+    /// Why some of the runs in the store cannot be read.
     pub fn health_error(&self) -> Option<Error> {
-        self.0.rounds.health_error()
+        self.0.rounds.health_error(self.0.damaged.messages())
     }
 
     /// The output of a run, from this coordinator's copies or else from the history.
@@ -158,6 +164,14 @@ impl ClusterHistory {
 
     /// What a submission must say about its id. The state refuses it if the index is too far behind.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
+        if is_generated && self.rebuild_error().is_some() {
+            // The run need not wait for the index: no earlier run has this time as its suffix.
+            return Ok(HistoryLookup {
+                position: self.driver().read(|state| state.history_position())?,
+                run: Some((RunStatus::Cancelled, WallTime::default())),
+                last_suffix: clock::wall().0.unsigned_abs() / 1_000,
+            });
+        }
         // A corrupt index is repaired by the next round.
         let lookup = || self.index().lookup(run, is_generated);
         lookup().or_else(|_| self.refresh().and_then(|()| lookup()))
@@ -174,7 +188,7 @@ impl ClusterHistory {
     }
 
     /// Removes all archived generations of runs. The first entry carries `details` to the other
-    /// coordinators. The bytes stay until [`erase_removed_runs`](Self::erase_removed_runs).
+    /// coordinators. The bytes stay until [`erase`](Self::erase).
     pub fn remove(&self, runs: &BTreeSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
         let position = self.driver().read(|state| state.history_position())?;
         let (kind, mut runs) = (EntryKind::Removal(clock::wall()), runs.iter().peekable());
@@ -228,31 +242,45 @@ impl ClusterHistory {
     /// Adds a segment to the store and the index. `position` is that of the state from which its
     /// contents were read.
     fn append(&self, writer: HistorySegmentWriter, position: HistoryPosition) -> Result<(), Error> {
-        self.replace(&[], writer, position)
+        self.drop_and_add(&[], self.upload(writer, position)?)
     }
 
-    fn replace(
+    /// None if there is nothing to store.
+    fn upload(
         &self,
-        sources: &[StoredSegment],
         writer: HistorySegmentWriter,
         position: HistoryPosition,
-    ) -> Result<(), Error> {
-        let mut added = None;
-        if !writer.is_empty() {
-            let segment = writer.finish()?;
-            let stored = self.store().upload(&segment, position)?;
-            // The runs that have just ended are those that people look at.
-            if segment.bytes <= 2 * SEGMENT_BYTES {
-                let bytes = std::fs::read(segment.file.path()).unwrap_or_default();
-                self.0.cache.insert_from(&stored, 0, &bytes);
-            }
-            added = Some(Ok((stored, segment.entries)));
+    ) -> Result<Option<SegmentContents>, Error> {
+        if writer.is_empty() {
+            return Ok(None);
         }
-        self.index().update(sources, added)?;
-        if !sources.is_empty() {
+        let segment = writer.finish()?;
+        let stored = self.store().upload(&segment, position)?;
+        // The runs that have just ended are those that people look at.
+        if segment.bytes <= 2 * SEGMENT_BYTES {
+            let bytes = std::fs::read(segment.file.path()).unwrap_or_default();
+            self.0.cache.insert_from(&stored, 0, &bytes);
+        }
+        Ok(Some((stored, segment.entries)))
+    }
+
+    fn drop_and_add(
+        &self,
+        dropped: &[StoredSegment],
+        added: Option<SegmentContents>,
+    ) -> Result<(), Error> {
+        self.index().update(dropped, added.map(Ok))?;
+        if !dropped.is_empty() {
             self.0.cache.retain(&self.index().segments()?);
         }
-        self.store().delete(sources)
+        Ok(())
+    }
+
+    fn suspect_if_damaged(&self, segment: &StoredSegment, error: Error) -> Error {
+        if error.code == Code::Damaged {
+            self.0.damaged.suspect(segment);
+        }
+        error
     }
 
     fn store(&self) -> &SegmentStore {
@@ -271,7 +299,7 @@ impl ClusterHistory {
         self.0.commit_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_segments(&self) -> MutexGuard<'_, ()> {
+    fn lock_segments(&self) -> MutexGuard<'_, Vec<StoredSegment>> {
         self.0.segments_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -286,8 +314,13 @@ impl RunHistory for ClusterHistory {
         let location = self.index().locate(&key)?.ok_or_else(|| removed_error(run))?;
         let name = format!("the archive of {run} in {}", self.store().describe(&location.segment));
         let (history, bytes) = (self.clone(), location.range.end - location.range.start);
+        let segment = location.segment.clone();
         let read = Box::new(move |part| history.read(&key, &location, part));
-        let archive = Archive::packed(PackedArchive::open(name, bytes, read)?)?;
+        let packed = PackedArchive::open(name, bytes, read);
+        let mut packed = packed.map_err(|error| self.suspect_if_damaged(&segment, error))?;
+        let history = self.clone();
+        packed.on_damage = Box::new(move || history.0.damaged.suspect(&segment));
+        let archive = Archive::packed(packed)?;
         Ok(archive.in_history(Arc::new(self.clone())))
     }
 

@@ -186,7 +186,7 @@ impl LogReader for RunOutputReader {
         let first = entry.chunks.partition_point(|(fence, _)| *fence < location.fence);
         for (_, range) in entry.chunks[first..].iter().take_while(|it| it.0 == location.fence) {
             let opened = chunk::open_first(&entry.bytes[range.clone()]);
-            let (_, records, _) = opened.map_err(|error| self.damaged(&error))?;
+            let (_, records, _) = opened.map_err(|error| self.damaged(&entry.key, &error))?;
             records.for_each(&mut *visit);
         }
         Ok(())
@@ -226,15 +226,18 @@ impl RunOutputReader {
             cache.pop_front();
         }
         let Some(bytes) = self.history.read_body(key)? else { return Ok(None) };
-        let chunks = complete_chunks(&bytes).map_err(|error| self.damaged(&error))?;
+        let chunks = complete_chunks(&bytes).map_err(|error| self.damaged(key, &error))?;
         if chunks.last().is_none_or(|(_, range)| range.end != bytes.len()) {
-            return Err(self.damaged(&"is truncated"));
+            return Err(self.damaged(key, &"is truncated"));
         }
         cache.push_back(Arc::new(OutputEntry { key: key.clone(), bytes, chunks }));
         Ok(cache.back().cloned())
     }
 
-    fn damaged(&self, reason: &dyn std::fmt::Display) -> Error {
+    fn damaged(&self, key: &BodyKey, reason: &dyn std::fmt::Display) -> Error {
+        if let Ok(Some(location)) = self.history.index().locate(key) {
+            self.history.0.damaged.suspect(&location.segment);
+        }
         Error::new(Code::Damaged, "cannot read the log of this step")
             .with_detail(format!("the archived output of {} {reason}", self.run))
     }

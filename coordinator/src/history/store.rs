@@ -6,12 +6,15 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use dagmar_api::new_request_id;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::HistoryPosition;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::history::segment::{FinishedSegment, HistoryEntry, PackedArchive, read_contents};
+use dagmar_runs::history::segment::{
+    FinishedSegment, HistoryEntry, PackedArchive, read_contents, read_verified,
+};
 use dagmar_runs::history::segment_index::StoredSegment;
 use dagmar_storage::{SharedStore, files};
 use tokio::runtime::Handle;
@@ -19,17 +22,30 @@ use tokio::runtime::Handle;
 pub const HISTORY_DIR: &str = "history";
 /// Requests that are sent at the same time.
 pub(super) const CONCURRENCY: usize = 8;
+const READ_AHEAD_BYTES: u64 = 8 << 20;
 
 /// All methods block; call them outside the async runtime.
 #[derive(Clone)]
 pub struct SegmentStore {
     store: SharedStore,
     runtime: Handle,
+    is_named: bool,
 }
 
 impl SegmentStore {
     pub fn new(store: SharedStore, runtime: Handle) -> Self {
-        SegmentStore { store, runtime }
+        SegmentStore { store, runtime, is_named: false }
+    }
+
+    /// The store of a cluster, which has an object with its name.
+    pub fn named(store: SharedStore, runtime: Handle) -> Self {
+        SegmentStore { store, runtime, is_named: true }
+    }
+
+    /// Fails if the store has been replaced by an empty one. A mount point without its file system
+    /// looks like that, and accepts writes.
+    pub fn check_identity(&self) -> Result<(), Error> {
+        if self.is_named { self.runtime.block_on(self.store.check()) } else { Ok(()) }
     }
 
     /// The store of a coordinator that has no shared one: its data directory.
@@ -67,6 +83,7 @@ impl SegmentStore {
 
     fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
         self.runtime.block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
+        self.check_identity()?;
         // The only other copy is deleted next, and some stores expose partial objects.
         self.contents(segment).map(drop)
     }
@@ -82,6 +99,31 @@ impl SegmentStore {
 
     pub fn contents(&self, segment: &StoredSegment) -> Result<Vec<HistoryEntry>, Error> {
         read_contents(&self.describe(segment), segment.bytes, &|range| self.read(segment, range))
+    }
+
+    /// Reads ranges of a segment with few requests, if they come in ascending order.
+    pub fn sequential_reader(
+        &self,
+        segment: &StoredSegment,
+    ) -> impl Fn(Range<u64>) -> Result<Vec<u8>, Error> {
+        let window = Mutex::new((0..0, Vec::new()));
+        move |range: Range<u64>| {
+            let (covered, bytes) = &mut *window.lock().unwrap_or_else(PoisonError::into_inner);
+            if range.start < covered.start || range.end > covered.end {
+                let ahead = segment.bytes.min(range.start + READ_AHEAD_BYTES);
+                let wanted = range.start..range.end.max(ahead);
+                *bytes = self.read(segment, wanted.clone())?;
+                *covered = wanted;
+            }
+            let offset = (range.start - covered.start) as usize;
+            Ok(bytes[offset..][..(range.end - range.start) as usize].to_vec())
+        }
+    }
+
+    /// Reads a whole segment, and checks every entry.
+    pub fn verify(&self, segment: &StoredSegment) -> Result<(), Error> {
+        let read = self.sequential_reader(segment);
+        self.contents(segment)?.iter().try_for_each(|it| read_verified(it, &read, |_| Ok(())))
     }
 
     /// The contents of a few segments, in their order.

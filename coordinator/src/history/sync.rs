@@ -10,7 +10,6 @@ use dagmar_daemon::panics::isolated;
 use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::history::segment_index::{SegmentContents, StoredSegment};
 
-use super::compaction::Compactor;
 use super::output::OutputCompleter;
 use super::store::CONCURRENCY;
 use super::{ClusterHistory, Shared};
@@ -18,8 +17,10 @@ use super::{ClusterHistory, Shared};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round starts again if a segment is merged while it is being read.
 const ATTEMPTS_MAX: u32 = 5;
-/// Indexing this much takes longer than a caller should wait.
+/// A round counts as a rebuild, for which callers do not wait, if it has this much to index, or
+/// has been indexing for this long.
 const REBUILD_BYTES: u64 = 256 << 20;
+const REBUILD_DURATION: Duration = Duration::from_secs(2);
 
 /// The progress of the thread, for those who wait for it.
 pub(super) struct Rounds {
@@ -72,13 +73,14 @@ impl Rounds {
         self.status().rebuilt.map(rebuilding_error)
     }
 
-    /// Why the index lacks some of the runs in the store.
-    pub fn health_error(&self) -> Option<Error> {
+    /// `damaged` describes the corrupt segments that the index has.
+    pub fn health_error(&self, mut damaged: Vec<String>) -> Option<Error> {
         let status = self.status();
-        let unreadable = status.unreadable.first().map(|first| {
-            let count = format_count(status.unreadable.len() as u64, "object");
+        damaged.extend(status.unreadable.iter().map(|segment| segment.message.clone()));
+        let unreadable = damaged.first().map(|first| {
+            let count = format_count(damaged.len() as u64, "object");
             Error::new(Code::Damaged, format!("{count} with finished runs cannot be read"))
-                .with_detail(&first.message)
+                .with_detail(first)
                 .with_help(
                     "restore the object from an earlier version, or delete it to give up its runs",
                 )
@@ -90,8 +92,9 @@ impl Rounds {
         self.status().unreadable.clone()
     }
 
-    fn report_progress(&self, done: u64, total: u64) {
-        if total >= REBUILD_BYTES && self.status().rebuilt.replace(done * 100 / total).is_none() {
+    fn report_progress(&self, done: u64, total: u64, started_at: Instant) {
+        let is_long = total >= REBUILD_BYTES || started_at.elapsed() >= REBUILD_DURATION;
+        if is_long && self.status().rebuilt.replace(done * 100 / total.max(1)).is_none() {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
         }
@@ -130,19 +133,19 @@ impl Rounds {
 
 fn rebuilding_error(percent: u64) -> Error {
     Error::new(Code::Busy, format!("the index of finished runs is being rebuilt: {percent}% done"))
-        .with_detail("live runs continue, and due runs start when it is complete")
+        .with_detail("live runs continue, and new ones can start unless they have a --run-id")
         .with_help("try again in a few minutes")
 }
 
 /// Serves until the history is dropped.
 pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
-    let (mut compactor, mut output) = (Compactor::default(), OutputCompleter::default());
+    let mut output = OutputCompleter::default();
     while let Some(history) = history.upgrade().map(ClusterHistory) {
         let mut has_more = false;
         if history.0.rounds.run(|| isolated(|| sync(&history))) {
             let maintained = isolated(|| {
                 output.complete(&history)?;
-                if (history.0.is_leader)() { compactor.compact(&history) } else { Ok(false) }
+                if (history.0.is_leader)() { history.compact() } else { Ok(false) }
             });
             has_more = maintained.unwrap_or_else(|error| {
                 tracing::warn!("cannot compact the finished runs, will retry: {error}");
@@ -169,6 +172,7 @@ fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
         match apply_listing(history) {
             Err(error) if error.code == Code::Busy && attempt < ATTEMPTS_MAX => attempt += 1,
             Err(error) => return Err(error),
+            Ok(_) if history.index().is_corrupt() && attempt < ATTEMPTS_MAX => attempt += 1,
             Ok(unreadable) => return history.index().set_complete(position).map(|()| unreadable),
         }
     }
@@ -178,6 +182,9 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     let (index, store) = (history.index(), history.store());
     // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
     let (known, mut listed) = (index.segments()?, store.list()?);
+    if listed.is_empty() || !known.is_subset(&listed) {
+        store.check_identity()?;
+    }
     // A listing is not atomic, and can miss both a merged segment and its replacement.
     if listed != known {
         listed.extend(store.list()?);
@@ -188,9 +195,9 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     added.reverse();
 
     let (total, mut done) = (added.iter().map(|segment| segment.bytes).sum(), 0);
-    let mut unreadable = Vec::new();
+    let (mut unreadable, started_at) = (Vec::new(), Instant::now());
     let mut fetch = |segments: &[StoredSegment]| {
-        history.0.rounds.report_progress(done, total);
+        history.0.rounds.report_progress(done, total, started_at);
         let mut fetched: Vec<Result<SegmentContents, Error>> = Vec::new();
         for (segment, contents) in segments.iter().zip(store.contents_of(segments)) {
             done += segment.bytes;
@@ -208,6 +215,10 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     } else {
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }
-    history.0.cache.retain(&index.segments()?);
+    let existing = index.segments()?;
+    // The cache may have the corrupt bytes of a segment that has been restored.
+    let suspects = history.0.damaged.segments();
+    history.0.damaged.verify(store, &existing);
+    history.0.cache.retain(existing.difference(&suspects));
     Ok(unreadable)
 }

@@ -144,7 +144,12 @@ impl LiveRuns {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
                 Reply::Refused(Refusal::StaleHistory) => {
-                    history.map_or(Ok(()), ClusterHistory::catch_up)?;
+                    let Some(history) = history else { continue };
+                    let needs_index =
+                        || !submission.is_id_generated || history.rebuild_error().is_none();
+                    history
+                        .catch_up()
+                        .or_else(|error| if needs_index() { Err(error) } else { Ok(()) })?;
                 }
                 reply => {
                     check_reply(reply)?;

@@ -12,7 +12,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 
 /// Stored as `user_version`. An index of any other version is rebuilt.
-const SCHEMA_VERSION: i64 = 1;
+const SCHEMA_VERSION: i64 = 2;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_READERS_MAX: usize = 8;
 const CACHED_STATEMENTS: usize = 48;
@@ -111,8 +111,11 @@ impl Database {
             0 => {
                 transaction.execute_batch(&self.schema)?;
                 transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
+                let instance: i32 =
+                    transaction.query_row("SELECT random() >> 32", [], |row| row.get(0))?;
+                transaction.pragma_update(None, "application_id", instance)?;
             }
-            _ => self.is_corrupt.store(true, Ordering::Relaxed),
+            _ => self.invalidate(),
         }
         Ok(transaction.commit()?)
     }
@@ -134,6 +137,11 @@ impl Database {
         self.checked(reset())?;
         self.is_corrupt.store(false, Ordering::Relaxed);
         Ok(true)
+    }
+
+    /// Makes the next [`repair`](Self::repair) empty the database.
+    pub fn invalidate(&self) {
+        self.is_corrupt.store(true, Ordering::Relaxed);
     }
 
     pub fn is_corrupt(&self) -> bool {
@@ -181,7 +189,7 @@ impl Database {
         result.map_err(|error| match error {
             DatabaseError::Other(error) => error,
             DatabaseError::Sqlite(error) if indicates_corruption(&error) => {
-                self.is_corrupt.store(true, Ordering::Relaxed);
+                self.invalidate();
                 Error::new(Code::Busy, "the index of finished runs is corrupt, and will be rebuilt")
                     .at(self.path.display().to_string())
                     .with_detail(error.to_string())
@@ -206,6 +214,11 @@ impl Drop for Database {
     fn drop(&mut self) {
         let _ = self.repair();
     }
+}
+
+/// A random number that changes when any process empties the database.
+pub(super) fn instance(connection: &Connection) -> DatabaseResult<i32> {
+    Ok(connection.pragma_query_value(None, "application_id", |row| row.get(0))?)
 }
 
 fn connect(path: &Path) -> rusqlite::Result<Connection> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, ArchiveManifest};
 use dagmar_common::record::run_filter::ListRunsQuery;
@@ -17,7 +17,7 @@ use dagmar_common::time::WallTime;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension, Params, Row, named_params, params};
 
-use super::database::{Database, DatabaseResult, Sharing};
+use super::database::{self, Database, DatabaseResult, Sharing};
 use super::parameters::{ParameterFilter, ParameterHashes};
 
 /// Columns exist only to find rows. `data` has the whole run, with a checksum.
@@ -37,6 +37,7 @@ pub(super) const SCHEMA: &str = "
     );
     CREATE INDEX by_time ON runs (submitted);
     CREATE INDEX by_stem ON runs (stem, submitted);
+    CREATE INDEX by_pipeline ON runs (pipeline, submitted);
     CREATE INDEX by_status ON runs (status, submitted);
     CREATE INDEX by_end ON runs (status, ended);
     CREATE INDEX by_tag ON runs (tag, submitted) WHERE tag != '';
@@ -181,13 +182,24 @@ impl RunIndex {
     }
 
     /// The ids of all runs. Unlike [`all`](Self::all), this cannot miss a run that is retried
-    /// meanwhile. They come in the order in which they were indexed, as their segments have them.
+    /// meanwhile, and it fails if the index is rebuilt meanwhile. They come in the order in which
+    /// they were indexed, as their segments have them.
     pub fn all_ids(&self) -> impl Iterator<Item = Result<RunId, Error>> + use<> {
         let sql = "SELECT number, id FROM runs WHERE number > ? ORDER BY number LIMIT 1000";
+        let instance = self.database.read(database::instance);
         let (index, mut next) = (self.clone(), Some(0_i64));
         let pages = std::iter::from_fn(move || {
-            let (after, read) = (next.take()?, |row: &Row<'_>| Ok((row.get(0)?, run_id(row, 1)?)));
-            Some(match index.database.read(|it| query::<_, Vec<_>>(it, sql, [after], read)) {
+            let after = next.take()?;
+            let page = index.database.read(|connection| {
+                if database::instance(connection)? != instance.clone()? {
+                    let message = "the index of finished runs was rebuilt during the scan";
+                    return Err(Error::new(Code::Busy, message).with_help("try again").into());
+                }
+                query::<_, Vec<_>>(connection, sql, [after], |row| {
+                    Ok((row.get(0)?, run_id(row, 1)?))
+                })
+            });
+            Some(match page {
                 Ok(rows) => {
                     next = rows.last().map(|(number, _)| *number);
                     rows.into_iter().map(|(_, run)| Ok(run)).collect()
@@ -256,16 +268,21 @@ impl RunIndex {
 
     /// Runs of a pipeline that include the `count` that were first submitted last.
     pub fn latest_of(&self, pipeline: &str, count: usize) -> Result<Vec<RunSummary>, Error> {
-        let filter = ListRunsQuery { pipeline: pipeline.to_owned(), ..ListRunsQuery::default() };
-        let (mut runs, mut never_retried) = (Vec::new(), 0);
-        self.visit(&filter, None, |IndexedRun { summary, .. }| {
-            if summary.pipeline == pipeline {
-                never_retried += usize::from(summary.generation == 0);
-                runs.push(summary);
+        let sql = "SELECT data FROM runs INDEXED BY by_pipeline WHERE pipeline = ?
+            ORDER BY submitted DESC, id DESC";
+        self.database.read(|connection| {
+            let mut statement = connection.prepare_cached(sql)?;
+            let (mut runs, mut never_retried) = (Vec::new(), 0);
+            for run in statement.query_map([pipeline], summary)? {
+                let run = run?;
+                never_retried += usize::from(run.generation == 0);
+                runs.push(run);
+                if never_retried >= count {
+                    break;
+                }
             }
-            if never_retried < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        Ok(runs)
+            Ok(runs)
+        })
     }
 
     /// The failures since a time that are the latest result of their pipeline and partition.
@@ -276,8 +293,7 @@ impl RunIndex {
         let sql = format!(
             "SELECT data FROM runs AS failed INDEXED BY by_end
              WHERE status = :failed AND ended >= :since AND NOT iif(partition_key = '',
-                EXISTS (SELECT 1 FROM runs AS later INDEXED BY by_stem
-                        WHERE later.stem = failed.stem AND {later_result}),
+                EXISTS (SELECT 1 FROM runs AS later INDEXED BY by_pipeline WHERE {later_result}),
                 EXISTS (SELECT 1 FROM runs AS later INDEXED BY by_partition
                         WHERE later.partition_key != '' AND {later_result}))"
         );

@@ -155,14 +155,7 @@ impl HistorySegmentWriter {
     /// Copies an entry of another segment.
     pub fn copy(&mut self, entry: HistoryEntry, source: &ReadRange<'_>) -> Result<(), Error> {
         let mut body = self.next_body();
-        for start in entry.body.clone().step_by(COPY_BYTES as usize) {
-            body.write(&source(start..entry.body.end.min(start.saturating_add(COPY_BYTES)))?)?;
-        }
-        if body.checksum != entry.checksum {
-            let run = &entry.run;
-            return Err(Error::new(Code::Damaged, format!("the archive of {run} is corrupt"))
-                .with_help(format!("dagmar rm {run}")));
-        }
+        read_verified(&entry, source, |piece| body.write(piece))?;
         let body = body.range;
         self.push(HistoryEntry { body, ..entry });
         Ok(())
@@ -186,6 +179,26 @@ impl HistorySegmentWriter {
         self.length = entry.body.end;
         self.entries.push(entry);
     }
+}
+
+/// Checks the body of an entry against its checksum, and passes it on in pieces.
+pub fn read_verified(
+    entry: &HistoryEntry,
+    source: &ReadRange<'_>,
+    mut visit: impl FnMut(&[u8]) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut checksum = 0;
+    for start in entry.body.clone().step_by(COPY_BYTES as usize) {
+        let piece = source(start..entry.body.end.min(start.saturating_add(COPY_BYTES)))?;
+        checksum = crc32c::crc32c_append(checksum, &piece);
+        visit(&piece)?;
+    }
+    if checksum == entry.checksum {
+        return Ok(());
+    }
+    let run = &entry.run;
+    Err(Error::new(Code::Damaged, format!("the archive of {run} is corrupt"))
+        .with_help(format!("dagmar rm {run}")))
 }
 
 /// Reads the table of contents of a segment of `bytes` bytes. `name` is for messages.
@@ -250,13 +263,15 @@ pub struct PackedArchive {
     listing: Listing,
     tail: Vec<u8>,
     read: Box<ReadRange<'static>>,
+    /// Called when a file cannot be decoded.
+    pub on_damage: Box<dyn Fn() + Send + Sync>,
 }
 
 impl PackedArchive {
     /// `read` takes ranges of the entry's body, which has `bytes` bytes.
     pub fn open(name: String, bytes: u64, read: Box<ReadRange<'static>>) -> Result<Self, Error> {
         let (listing, tail) = read_table(EnvelopeKind::ArchiveListing, &name, bytes, &*read)?;
-        Ok(PackedArchive { name, bytes, listing, tail, read })
+        Ok(PackedArchive { name, bytes, listing, tail, read, on_damage: Box::new(|| ()) })
     }
 
     pub fn read(&self, file: &str) -> Result<Vec<u8>, Error> {

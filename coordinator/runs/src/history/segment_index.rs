@@ -105,6 +105,10 @@ impl SegmentIndex {
         self.runs.database.repair()
     }
 
+    pub fn is_corrupt(&self) -> bool {
+        self.runs.database.is_corrupt()
+    }
+
     /// Overwrites what the file still has of deleted rows.
     pub fn erase_deleted_rows(&self) -> Result<(), Error> {
         self.runs.database.truncate_log()
@@ -112,7 +116,7 @@ impl SegmentIndex {
 
     /// The position up to which the index is known to be complete, if any.
     pub fn position(&self) -> Result<Option<HistoryPosition>, Error> {
-        if self.runs.database.is_corrupt() { Ok(None) } else { self.read(position) }
+        if self.is_corrupt() { Ok(None) } else { self.read(position) }
     }
 
     /// Records that the index has everything that was committed up to a position.
@@ -145,7 +149,10 @@ impl SegmentIndex {
                 let (segment, entries) = contents?;
                 add_segment(connection, &segment, &entries)?;
             }
-            if dropped.is_empty() { Ok(()) } else { drop_orphans(connection) }
+            if !dropped.is_empty() && !drop_orphans(connection)? {
+                self.runs.database.invalidate();
+            }
+            Ok(())
         })
     }
 
@@ -158,6 +165,13 @@ impl SegmentIndex {
     pub fn segments_with_removed_runs(&self) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments WHERE has_removed_runs";
         self.read(|it| query(it, sql, [], segment))
+    }
+
+    /// The segments that have archives or output of a run.
+    pub fn segments_of(&self, run: &RunId) -> Result<BTreeSet<StoredSegment>, Error> {
+        let sql = "SELECT name, bytes FROM segments
+            WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind != 3)";
+        self.read(|it| query(it, sql, [run.as_str()], segment))
     }
 
     pub fn segments_with_removals_before(
@@ -377,8 +391,9 @@ fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
     statements.into_iter().try_for_each(|sql| execute(connection, sql, [segment]))
 }
 
-/// Deletes the derived rows whose entries were dropped and have not come back.
-fn drop_orphans(connection: &Connection) -> DatabaseResult<()> {
+/// Deletes the derived rows whose entries were dropped and have not come back. False if a run now
+/// lacks its row, which only the segment of an earlier generation has.
+fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
     let tables =
         [("runs", "id", ARCHIVE), ("lacking_output", "run", ARCHIVE), ("removals", "run", REMOVAL)];
     for (table, run, kind) in tables {
@@ -389,7 +404,13 @@ fn drop_orphans(connection: &Connection) -> DatabaseResult<()> {
         );
         execute(connection, &sql, [kind])?;
     }
-    execute(connection, "DELETE FROM dropped", [])
+    let sql = "SELECT DISTINCT run FROM dropped WHERE run NOT IN (SELECT id FROM runs)";
+    let mut is_complete = true;
+    for run in query::<_, Vec<_>>(connection, sql, [], |row| run_id(row, 0))? {
+        let known = Known::of(connection, &run)?;
+        is_complete &= known.generations(ARCHIVE).all(|generation| known.removes(generation));
+    }
+    execute(connection, "DELETE FROM dropped", []).map(|()| is_complete)
 }
 
 fn position(connection: &Connection) -> DatabaseResult<Option<HistoryPosition>> {
@@ -446,6 +467,31 @@ mod tests {
     fn listed(index: &SegmentIndex) -> Vec<String> {
         let runs = index.runs().all(Default::default()).map(Result::unwrap);
         runs.map(|run| format!("{}.{}", run.run_id, run.generation)).collect()
+    }
+
+    #[test]
+    fn a_scan_fails_if_the_index_is_rebuilt_under_it() {
+        let (index, _dir) = open();
+        index.update(&[], [Ok((stored("1"), vec![archive("a", 0)]))]).unwrap();
+        let mut ids = index.runs().all_ids();
+        assert_eq!(ids.next(), Some(Ok(RunId::new("a"))));
+        index.runs.database.invalidate();
+        assert_eq!(index.repair(), Ok(true));
+        assert!(ids.next().is_some_and(|next| next.is_err()));
+    }
+
+    #[test]
+    fn the_index_is_rebuilt_if_a_run_loses_only_its_last_generation() {
+        let (index, _dir) = open();
+        for (name, entry) in
+            [("1", archive("a", 0)), ("2", archive("a", 1)), ("3", archive("b", 0))]
+        {
+            index.update(&[], [Ok((stored(name), vec![entry]))]).unwrap();
+        }
+        index.update(&[stored("3")], []).unwrap();
+        assert_eq!(index.repair(), Ok(false));
+        index.update(&[stored("2")], []).unwrap();
+        assert_eq!(index.repair(), Ok(true));
     }
 
     #[test]

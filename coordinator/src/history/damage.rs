@@ -1,0 +1,69 @@
+//! The segments that have an intact table of contents, but a corrupt entry.
+//!
+//! Reading everything regularly would cost too much, so a segment is verified when a reader has
+//! failed on it. That is repeated until it is intact again, or has been replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::Code;
+use dagmar_runs::history::segment_index::StoredSegment;
+
+use super::store::SegmentStore;
+
+const VERIFICATION_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct DamagedSegments(Mutex<BTreeMap<StoredSegment, Finding>>);
+
+struct Finding {
+    /// None until the segment has been verified.
+    message: Option<String>,
+    next_verification: Instant,
+}
+
+impl DamagedSegments {
+    pub fn suspect(&self, segment: &StoredSegment) {
+        let finding = Finding { message: None, next_verification: Instant::now() };
+        self.findings().entry(segment.clone()).or_insert(finding);
+    }
+
+    /// Includes those that are only suspected.
+    pub fn segments(&self) -> BTreeSet<StoredSegment> {
+        self.findings().keys().cloned().collect()
+    }
+
+    pub fn messages(&self) -> Vec<String> {
+        self.findings().values().filter_map(|finding| finding.message.clone()).collect()
+    }
+
+    /// Forgets the segments that no longer exist, and verifies those that are due.
+    pub fn verify(&self, store: &SegmentStore, existing: &BTreeSet<StoredSegment>) {
+        self.findings().retain(|segment, _| existing.contains(segment));
+        for segment in self.segments() {
+            let is_due = |finding: &Finding| finding.next_verification <= Instant::now();
+            if !self.findings().get(&segment).is_some_and(is_due) {
+                continue;
+            }
+            match store.verify(&segment) {
+                Ok(()) => _ = self.findings().remove(&segment),
+                Err(error) if error.code == Code::Damaged => {
+                    let message = format!("{}: {}", store.describe(&segment), error.message);
+                    let next_verification = Instant::now() + VERIFICATION_INTERVAL;
+                    let finding = Finding { message: Some(message.clone()), next_verification };
+                    if self.findings().insert(segment, finding).and_then(|it| it.message).is_none()
+                    {
+                        tracing::error!("a finished run cannot be read: {message}");
+                    }
+                }
+                // The store has counted the error, and the next round tries again.
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn findings(&self) -> MutexGuard<'_, BTreeMap<StoredSegment, Finding>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
