@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
@@ -63,6 +63,8 @@ pub struct SharedStore {
     prefix: Key,
     /// Set for a `file:` URL.
     directory: Option<PathBuf>,
+    /// Whether the directory has been seen with the object of its name.
+    was_named: Arc<AtomicBool>,
 }
 
 impl SharedStore {
@@ -111,7 +113,44 @@ impl SharedStore {
             }
         };
         let (url, prefix) = (url.to_owned(), Key::from(prefix));
-        Ok(SharedStore { url, store, prefix, directory: mounted })
+        let is_named = mounted.as_ref().is_some_and(|directory| directory.join(NAME_KEY).exists());
+        Ok(SharedStore {
+            url,
+            store,
+            prefix,
+            directory: mounted,
+            was_named: Arc::new(is_named.into()),
+        })
+    }
+
+    /// Fails if a directory has lost its name. A mount point without its file system looks like an
+    /// empty store and accepts writes, which the next mount hides. So this is called around each
+    /// write, and before anything is reported as absent.
+    async fn require_mounted(&self) -> Result<(), Error> {
+        if self.directory.is_none() {
+            return Ok(());
+        }
+        match self.store.head(&Key::from(NAME_KEY)).await {
+            Ok(_) => self.was_named.store(true, Ordering::Relaxed),
+            Err(StoreError::NotFound { .. }) if self.was_named.load(Ordering::Relaxed) => {
+                errors::count("reading", Code::Unreachable);
+                return Err(Error::new(Code::Unreachable, format!("{} is not mounted", self.url))
+                    .with_detail(format!("its file {NAME_KEY} has disappeared"))
+                    .with_help(errors::endpoint_help(&self.url)));
+            }
+            // Any other fault shows in the request itself.
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn while_mounted<T>(
+        &self,
+        write: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.require_mounted().await?;
+        let result = write.await;
+        self.require_mounted().await.and(result)
     }
 
     /// Declares the counter of errors, for a process that serves metrics.
@@ -137,7 +176,9 @@ impl SharedStore {
             SharedStore::open_with_retry_timeout(&self.url, PROBE_RETRY_TIMEOUT)?
         };
         let probed = timeout(PROBE_TIMEOUT, store.write_and_read_probe(new_name)).await;
-        probed.unwrap_or_else(|_| Err(self.timeout_error(PROBE_TIMEOUT)))
+        let name = probed.unwrap_or_else(|_| Err(self.timeout_error(PROBE_TIMEOUT)))?;
+        self.was_named.fetch_or(!name.is_empty(), Ordering::Relaxed);
+        Ok(name)
     }
 
     fn timeout_error(&self, waited: Duration) -> Error {
@@ -193,7 +234,10 @@ impl SharedStore {
     /// arrived are kept.
     pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let mut writer = into.writer()?;
-        let fetched = self.fetch_into(&mut writer, blobs).await;
+        let fetched = match self.fetch_into(&mut writer, blobs).await {
+            Err(error) => self.require_mounted().await.and(Err(error)),
+            fetched => fetched,
+        };
         fetched.and(writer.commit())
     }
 
@@ -350,7 +394,7 @@ impl SharedStore {
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
                 return Ok(false);
             }
-            let written = self.write_blob(&key, path, size).await?;
+            let written = self.while_mounted(self.write_blob(&key, path, size)).await?;
             match written.map_err(|error| self.error("writing", &error)) {
                 Ok(()) => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
@@ -452,7 +496,7 @@ impl SharedStore {
     /// Uploads files under the given names, in order.
     pub async fn put_files(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         for (name, path) in files {
-            let written = self.write(&self.file_key(name), path).await?;
+            let written = self.while_mounted(self.write(&self.file_key(name), path)).await?;
             written.map_err(|error| self.error("writing", &error))?;
         }
         Ok(())
@@ -464,7 +508,8 @@ impl SharedStore {
     }
 
     pub async fn put_bytes(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
-        let stored = self.store.put(&self.file_key(name), bytes.into()).await;
+        let put = async { Ok(self.store.put(&self.file_key(name), bytes.into()).await) };
+        let stored = self.while_mounted(put).await?;
         stored.map(|_| ()).map_err(|error| self.error("writing", &error))
     }
 
@@ -499,7 +544,7 @@ impl SharedStore {
             names.push((parts.join("/"), size));
         }
         names.sort();
-        Ok(names)
+        self.require_mounted().await.map(|()| names)
     }
 
     pub async fn get_file(&self, name: &str, path: &Path) -> Result<(), Error> {
@@ -515,7 +560,7 @@ impl SharedStore {
     pub async fn get_bytes_if_exists(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         match async { self.store.get(&self.file_key(name)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(StoreError::NotFound { .. }) => Ok(None),
+            Err(StoreError::NotFound { .. }) => self.require_mounted().await.map(|()| None),
             Err(error) => Err(self.error("reading", &error)),
         }
     }
@@ -536,7 +581,7 @@ impl SharedStore {
                 format!("{} returned only a part of {name}", self.url),
             )),
             Err(error @ StoreError::NotFound { .. }) if !errors::is_missing_bucket(&error) => {
-                Ok(None)
+                self.require_mounted().await.map(|()| None)
             }
             Err(error) => Err(self.error("reading", &error)),
         }
@@ -569,7 +614,8 @@ impl SharedStore {
     /// A missing object is ignored.
     async fn delete(&self, key: &Key) -> Result<(), Error> {
         match self.store.delete(key).await {
-            Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
+            Ok(()) => Ok(()),
+            Err(StoreError::NotFound { .. }) => self.require_mounted().await,
             Err(error) => Err(self.error("removing", &error)),
         }
     }
@@ -597,7 +643,8 @@ impl SharedStore {
 
     /// Checks read access with one request. The store must have a name.
     pub async fn check(&self) -> Result<(), Error> {
-        let read = timeout(HEALTH_CHECK_TIMEOUT, self.get_bytes(NAME_KEY)).await;
+        let read =
+            timeout(HEALTH_CHECK_TIMEOUT, self.while_mounted(self.get_bytes(NAME_KEY))).await;
         read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?.map(drop)
     }
 

@@ -78,6 +78,11 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
             error_with(Code::Unreachable, format!("{url} is full"))
                 .with_help("free up space in the store")
         }
+        _ if os_error(error)
+            .is_some_and(|source| source.kind() == ErrorKind::ReadOnlyFilesystem) =>
+        {
+            error_with(Code::Unreachable, format!("{url} is read-only")).with_help(HELP_DIRECTORY)
+        }
         StoreError::PermissionDenied { .. } => {
             error_with(Code::Forbidden, denied_message()).with_help(credentials_help)
         }

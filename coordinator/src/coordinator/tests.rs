@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::Code;
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
+use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
@@ -16,7 +16,7 @@ use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;
 use dagmar_proto::v1;
 use dagmar_runs::{RunHistory, Runs};
-use dagmar_storage::{SharedStore, log_segments};
+use dagmar_storage::{BlobStore, SharedStore, log_segments};
 use tokio::runtime::Runtime;
 
 use super::*;
@@ -312,8 +312,8 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     std::fs::create_dir(&mounted).unwrap();
     let store = SharedStore::open(&format!("file://{}", mounted.display())).unwrap();
     RUNTIME.block_on(store.probe(Some("name"))).unwrap();
-    let store = SegmentStore::named(store, RUNTIME.handle().clone());
-    let cluster = TestCoordinator::with_store(data_dir.path(), store);
+    let segments = SegmentStore::new(store.clone(), RUNTIME.handle().clone());
+    let cluster = TestCoordinator::with_store(data_dir.path(), segments);
     cluster.submit("before").unwrap();
     cluster.wait_until_archived();
 
@@ -322,14 +322,19 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     assert!(cluster.history.refresh().is_err());
     assert_eq!(cluster.submit("before"), Err(Code::RunIdTaken));
     cluster.submit("during").unwrap();
-    while !mounted.join("history").exists() {
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    std::fs::rename(&mounted, data_dir.path().join("hidden")).unwrap();
-    while std::fs::rename(&aside, &mounted).is_err() {
-        // The archiver has created the directory again.
-        let _ = std::fs::remove_dir_all(&mounted);
-    }
+    cluster.history.backlog().flush();
+    let (blobs, blob) = (BlobStore::open(&data_dir.path().join("own")).unwrap(), Digest::of(b"x"));
+    let mut writer = blobs.writer().unwrap();
+    writer.append(blob, b"x", true).unwrap();
+    writer.commit().unwrap();
+    let writes = RUNTIME
+        .block_on(async { [store.upload(&blobs, &[blob]).await, store.put_marker("m").await] });
+    assert!(
+        writes.iter().all(|it| it.as_ref().is_err_and(|it| it.message.ends_with("not mounted")))
+    );
+
+    // This fails if anything was written into the mount point.
+    std::fs::rename(&aside, &mounted).unwrap();
     cluster.wait_until_archived();
     cluster.history.refresh().unwrap();
     assert_eq!(cluster.listed(), ["during", "before"]);

@@ -29,23 +29,11 @@ const READ_AHEAD_BYTES: u64 = 8 << 20;
 pub struct SegmentStore {
     store: SharedStore,
     runtime: Handle,
-    is_named: bool,
 }
 
 impl SegmentStore {
     pub fn new(store: SharedStore, runtime: Handle) -> Self {
-        SegmentStore { store, runtime, is_named: false }
-    }
-
-    /// The store of a cluster, which has an object with its name.
-    pub fn named(store: SharedStore, runtime: Handle) -> Self {
-        SegmentStore { store, runtime, is_named: true }
-    }
-
-    /// Fails if the store has been replaced by an empty one. A mount point without its file system
-    /// looks like that, and accepts writes.
-    pub fn check_identity(&self) -> Result<(), Error> {
-        if self.is_named { self.runtime.block_on(self.store.check()) } else { Ok(()) }
+        SegmentStore { store, runtime }
     }
 
     /// The store of a coordinator that has no shared one: its data directory.
@@ -83,7 +71,6 @@ impl SegmentStore {
 
     fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
         self.runtime.block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
-        self.check_identity()?;
         // The only other copy is deleted next, and some stores expose partial objects.
         self.contents(segment).map(drop)
     }

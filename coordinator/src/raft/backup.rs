@@ -90,7 +90,8 @@ impl Backups {
                     }
                     Err(error) => {
                         if was_healthy {
-                            tracing::warn!("cannot upload the backup, will retry: {error}");
+                            let cause = error.details.join("; ");
+                            tracing::warn!(cause, "cannot upload the backup, will retry: {error}");
                         }
                         was_healthy = false;
                     }
