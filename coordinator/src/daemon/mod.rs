@@ -131,6 +131,7 @@ fn run_daemon(
     data_dir: &Path,
     authority: Arc<CertificateAuthority>,
 ) -> Result<(), Error> {
+    let _lock = recovery::exclude_restores(data_dir)?;
     let public_certificate = arguments.public_certificate()?;
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
@@ -264,7 +265,7 @@ fn segment_store(
     let Some(shared) = shared else {
         return SegmentStore::local(data_dir, runtime.handle().clone());
     };
-    let store = SegmentStore::named(shared.store.clone(), runtime.handle().clone());
+    let store = SegmentStore::new(shared.store.clone(), runtime.handle().clone());
     store.take_over(data_dir).map(|()| store)
 }
 

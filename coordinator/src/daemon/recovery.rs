@@ -1,7 +1,9 @@
 //! Offline commands on a coordinator's data: restore and recover.
 
+use std::fs::{File, TryLockError};
 use std::io::Write as _;
 use std::path::Path;
+use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::HistoryPosition;
@@ -38,6 +40,31 @@ pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
         ))
 }
 
+/// Held by a daemon. The log has a lock of its own, but one that waits for its peers has no log.
+pub fn exclude_restores(data_dir: &Path) -> Result<File, Error> {
+    let locked =
+        File::open(data_dir).and_then(|directory| directory.lock_shared().map(|()| directory));
+    locked.map_err(|error| Error::storage("lock", data_dir, &error))
+}
+
+fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
+    let directory =
+        File::open(data_dir).map_err(|error| Error::storage("lock", data_dir, &error))?;
+    // A daemon that was killed a moment ago may not be gone yet.
+    for _ in 0..100 {
+        match directory.try_lock() {
+            Ok(()) => return Ok(directory),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
+            Err(TryLockError::Error(error)) => {
+                return Err(Error::storage("lock", data_dir, &error));
+            }
+        }
+    }
+    Err(Error::new(Code::Usage, "a coordinator is running in this data directory")
+        .at(data_dir.display().to_string())
+        .with_help("stop all coordinators, and run the command again"))
+}
+
 /// Creates a new cluster from a backup in a file or a store.
 pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     let log = data_dir.join("log");
@@ -46,6 +73,7 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
             .at(data_dir.display().to_string())
             .with_help("choose an empty directory with --data"));
     }
+    let _lock = exclude_daemons(data_dir)?;
     let (restored, created_at) = if source.contains("://") {
         let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
         let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;

@@ -104,9 +104,11 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     wait_until("they are warned", || {
         log().contains("contains a backup of another cluster").then_some(())
     });
-    all.iter().for_each(|name| cluster.destroy(name));
     let store = format!("file://{}", cluster.project.path("d/store").display());
     let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
+    let refused = cluster.project.dagmar(&restore);
+    assert!(refused.err.contains("a coordinator is running in this data directory"), "{refused:?}");
+    all.iter().for_each(|name| cluster.destroy(name));
     let output = cluster.project.dagmar(&restore);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(output.out.contains("only changes made after 20"), "{output:?}");
