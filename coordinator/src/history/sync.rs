@@ -17,10 +17,8 @@ use super::{ClusterHistory, Shared};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round starts again if a segment is merged while it is being read.
 const ATTEMPTS_MAX: u32 = 5;
-/// A round counts as a rebuild, for which callers do not wait, if it has this much to index, or
-/// has been indexing for this long.
-const REBUILD_BYTES: u64 = 256 << 20;
-const REBUILD_DURATION: Duration = Duration::from_secs(2);
+/// A round is a rebuild if it adds this much, and more than the index has. Nobody waits for one.
+const REBUILD_BYTES: u64 = 64 << 20;
 
 /// The progress of the thread, for those who wait for it.
 pub(super) struct Rounds {
@@ -92,9 +90,9 @@ impl Rounds {
         self.status().unreadable.clone()
     }
 
-    fn report_progress(&self, done: u64, total: u64, started_at: Instant) {
-        let is_long = total >= REBUILD_BYTES || started_at.elapsed() >= REBUILD_DURATION;
-        if is_long && self.status().rebuilt.replace(done * 100 / total.max(1)).is_none() {
+    fn report_progress(&self, done: u64, total: u64) {
+        // Reading the segments is about half of the work. Some are read twice.
+        if self.status().rebuilt.replace((done * 50 / total).min(99)).is_none() {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
         }
@@ -182,22 +180,19 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     let (index, store) = (history.index(), history.store());
     // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
     let (known, mut listed) = (index.segments()?, store.list()?);
-    if listed.is_empty() || !known.is_subset(&listed) {
-        store.check_identity()?;
-    }
     // A listing is not atomic, and can miss both a merged segment and its replacement.
     if listed != known {
         listed.extend(store.list()?);
     }
     let dropped: Vec<StoredSegment> = known.difference(&listed).cloned().collect();
-    // The newest first, since people look for those.
-    let mut added: Vec<StoredSegment> = listed.difference(&known).cloned().collect();
-    added.reverse();
+    let added: Vec<StoredSegment> = listed.difference(&known).cloned().collect();
 
     let (total, mut done) = (added.iter().map(|segment| segment.bytes).sum(), 0);
-    let (mut unreadable, started_at) = (Vec::new(), Instant::now());
+    // Unreadable segments are added again in every round.
+    let is_rebuild = total >= REBUILD_BYTES.max(known.iter().map(|segment| segment.bytes).sum())
+        && (known.is_empty() || history.0.rounds.unreadable().is_empty());
+    let (mut unreadable, mut replaced) = (Vec::new(), Ok(()));
     let mut fetch = |segments: &[StoredSegment]| {
-        history.0.rounds.report_progress(done, total, started_at);
         let mut fetched: Vec<Result<SegmentContents, Error>> = Vec::new();
         for (segment, contents) in segments.iter().zip(store.contents_of(segments)) {
             done += segment.bytes;
@@ -205,12 +200,22 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
                 Err(error) if matches!(error.code, Code::Damaged | Code::Newer) => {
                     unreadable.push(UnreadableArchive { run: None, message: error.message });
                 }
+                // The leader merges segments more often than a rebuild could start again.
+                Err(error) if error.code == Code::Busy && is_rebuild => replaced = Err(error),
                 contents => fetched.push(contents.map(|entries| (segment.clone(), entries))),
             }
         }
+        if is_rebuild {
+            history.0.rounds.report_progress(done, total);
+        }
         fetched
     };
-    if dropped.is_empty() {
+    if is_rebuild {
+        history.0.rounds.report_progress(0, total);
+        index.load(&added, CONCURRENCY, fetch)?;
+        replaced?;
+        index.update(&dropped, [])?;
+    } else if dropped.is_empty() {
         added.chunks(CONCURRENCY).try_for_each(|segments| index.update(&[], fetch(segments)))?;
     } else {
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;

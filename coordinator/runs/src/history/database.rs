@@ -179,6 +179,12 @@ impl Database {
         self.checked(in_transaction(&mut self.writer()))
     }
 
+    /// Makes large sorts spill next to the database. A container may have no other directory.
+    pub fn sort_on_own_disk(&self, connection: &Connection) -> DatabaseResult<()> {
+        let directory = self.path.parent().unwrap_or(&self.path).to_string_lossy();
+        Ok(connection.pragma_update(None, "temp_store_directory", directory)?)
+    }
+
     /// Empties the write-ahead log, which has earlier versions of pages.
     pub fn truncate_log(&self) -> Result<(), Error> {
         let truncated = self.writer().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");

@@ -24,7 +24,7 @@ use super::parameters::{ParameterFilter, ParameterHashes};
 pub(super) const SCHEMA: &str = "
     CREATE TABLE runs (
         number INTEGER PRIMARY KEY AUTOINCREMENT,
-        id TEXT NOT NULL UNIQUE,
+        id TEXT NOT NULL,
         generation INTEGER NOT NULL,
         pipeline TEXT NOT NULL,
         stem TEXT NOT NULL,
@@ -35,6 +35,7 @@ pub(super) const SCHEMA: &str = "
         ended INTEGER NOT NULL,
         data BLOB NOT NULL
     );
+    CREATE UNIQUE INDEX by_id ON runs (id);
     CREATE INDEX by_time ON runs (submitted);
     CREATE INDEX by_stem ON runs (stem, submitted);
     CREATE INDEX by_pipeline ON runs (pipeline, submitted);
@@ -313,14 +314,21 @@ impl RunIndex {
 }
 
 pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<()> {
-    let RunSummary { run_id, generation, pipeline, tag, partition, submitted_at, .. } =
-        &run.summary;
-    let (id, ended) = (run_id.as_str(), run.summary.ended_at.unwrap_or(*submitted_at));
+    let (id, data) = (run.summary.run_id.as_str(), seal(run));
+    execute(connection, "DELETE FROM runs WHERE id = ? AND data != ?", params![id, data])?;
+    insert(connection, &run.summary, &data)
+}
+
+pub(super) fn seal(run: &IndexedRun) -> Vec<u8> {
     let mut body = Vec::new();
     encoding::encode_into(run, &mut body);
-    let data = envelope::seal(EnvelopeKind::IndexedRun, ROW_VERSION, &body);
-    execute(connection, "DELETE FROM runs WHERE id = ? AND data != ?", params![id, data])?;
-    let (stem, status) = (stem(pipeline), run.summary.status as u8);
+    envelope::seal(EnvelopeKind::IndexedRun, ROW_VERSION, &body)
+}
+
+pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> DatabaseResult<()> {
+    let RunSummary { run_id, generation, pipeline, tag, partition, submitted_at, .. } = run;
+    let (id, ended) = (run_id.as_str(), run.ended_at.unwrap_or(*submitted_at));
+    let (stem, status) = (stem(pipeline), run.status as u8);
     execute(
         connection,
         "INSERT OR IGNORE INTO runs VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",

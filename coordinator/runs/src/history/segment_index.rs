@@ -147,13 +147,58 @@ impl SegmentIndex {
             dropped.iter().try_for_each(|segment| drop_entries(connection, &segment.name))?;
             for contents in added {
                 let (segment, entries) = contents?;
-                add_segment(connection, &segment, &entries)?;
+                add_segment(connection, &segment, &entries, |entry| {
+                    apply_entry(connection, entry)
+                })?;
             }
             if !dropped.is_empty() && !drop_orphans(connection)? {
                 self.runs.database.invalidate();
             }
             Ok(())
         })
+    }
+
+    /// Adds many segments, with the same result as [`update`](Self::update) in a fraction of the
+    /// time: it sorts the rows once, instead of inserting each into B-trees that fit no cache.
+    ///
+    /// `fetch` returns the contents of the readable ones among up to `chunk` segments. It is called
+    /// a second time for some.
+    pub fn load(
+        &self,
+        segments: &[StoredSegment],
+        chunk: usize,
+        mut fetch: impl FnMut(&[StoredSegment]) -> Vec<Result<SegmentContents, Error>>,
+    ) -> Result<(), Error> {
+        // Nothing else can be derived from these, unless another entry of the run says so.
+        let is_plain = |entry: &HistoryEntry| match entry.kind {
+            EntryKind::Archive { lacks_output, .. } => entry.generation == 0 && !lacks_output,
+            EntryKind::Output(_) => true,
+            EntryKind::OutputComplete | EntryKind::Removal(_) => false,
+        };
+        self.runs.database.write(|connection| {
+            self.runs.database.sort_on_own_disk(connection)?;
+            let mut revisited: Vec<_> =
+                query(connection, "SELECT name, bytes FROM segments", [], segment)?;
+            let indexes = drop_indexes(connection)?;
+            for contents in segments.chunks(chunk).flat_map(&mut fetch) {
+                let (segment, entries) = contents?;
+                add_segment(connection, &segment, &entries, |entry| match &entry.kind {
+                    EntryKind::Archive { run, .. } if entry.generation == 0 => {
+                        index::insert(connection, &run.summary, &index::seal(run))
+                    }
+                    _ => Ok(()),
+                })?;
+                revisited.extend((!entries.iter().all(is_plain)).then_some(segment));
+            }
+            create_indexes(connection, &indexes)?;
+            for contents in revisited.chunks(chunk).flat_map(&mut fetch) {
+                let mut entries = contents?.1.into_iter().filter(|entry| !is_plain(entry));
+                entries.try_for_each(|entry| apply_entry(connection, &entry))?;
+            }
+            Ok(())
+        })?;
+        // The log is now as large as the index.
+        self.runs.database.truncate_log()
     }
 
     /// All segments, by name.
@@ -315,10 +360,35 @@ impl Known {
     }
 }
 
+/// Returns the statements that create them again.
+fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
+    let sql = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' AND sql IS NOT NULL";
+    let indexes: Vec<(String, String)> =
+        query(connection, sql, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let drop = |(name, sql)| connection.execute_batch(&format!("DROP INDEX {name}")).map(|()| sql);
+    Ok(indexes.into_iter().map(drop).collect::<Result<_, _>>()?)
+}
+
+/// Of several rows for a run, the first stays: it is of the same generation, or of a later one.
+fn create_indexes(connection: &Connection, statements: &[String]) -> DatabaseResult<()> {
+    let (unique, others): (Vec<_>, Vec<_>) =
+        statements.iter().partition(|it| it.contains("UNIQUE"));
+    others.into_iter().try_for_each(|sql| connection.execute_batch(sql))?;
+    connection.execute_batch(
+        "WITH copies AS MATERIALIZED (SELECT number, id FROM runs WHERE id IN
+            (SELECT run FROM entries INDEXED BY by_run WHERE kind = 0 GROUP BY run HAVING count(*) > 1))
+         DELETE FROM runs WHERE number IN
+            (SELECT number FROM copies EXCEPT SELECT min(number) FROM copies GROUP BY id)",
+    )?;
+    Ok(unique.into_iter().try_for_each(|sql| connection.execute_batch(sql))?)
+}
+
+/// `derive` is called after each entry has been added.
 fn add_segment(
     connection: &Connection,
     segment: &StoredSegment,
     entries: &[HistoryEntry],
+    derive: impl Fn(&HistoryEntry) -> DatabaseResult<()>,
 ) -> DatabaseResult<()> {
     let sql = "INSERT OR IGNORE INTO segments (name, bytes) VALUES (?, ?)";
     execute(connection, sql, params![segment.name, segment.bytes.cast_signed()])?;
@@ -341,7 +411,7 @@ fn add_segment(
             "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![id, number, run, entry.generation, kind, start, length, first, last],
         )?;
-        apply_entry(connection, entry)?;
+        derive(entry)?;
     }
     Ok(())
 }
@@ -470,6 +540,19 @@ mod tests {
     }
 
     #[test]
+    fn loading_keeps_one_row_for_a_run_in_two_segments() {
+        let (index, _dir) = open();
+        let mut entries = vec![archive("a", 0), archive("b", 0)];
+        for entry in &mut entries {
+            let EntryKind::Archive { lacks_output, .. } = &mut entry.kind else { unreachable!() };
+            *lacks_output = false;
+        }
+        let fetch = |names: &[StoredSegment]| vec![Ok((names[0].clone(), entries.clone()))];
+        index.load(&[stored("1"), stored("2")], 1, fetch).unwrap();
+        assert_eq!(listed(&index), ["b.0", "a.0"]);
+    }
+
+    #[test]
     fn a_scan_fails_if_the_index_is_rebuilt_under_it() {
         let (index, _dir) = open();
         index.update(&[], [Ok((stored("1"), vec![archive("a", 0)]))]).unwrap();
@@ -501,11 +584,23 @@ mod tests {
             ("2", vec![archive("a", 1), archive("c", 1), entry("a", 0, EntryKind::OutputComplete)]),
             ("3", vec![removal("b", 0), removal("c", 0)]),
         ];
-        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let fetch = |names: &[StoredSegment]| {
+            let found = segments.iter().filter(|(name, _)| names.contains(&stored(name)));
+            found.map(|(name, entries)| Ok((stored(name), entries.clone()))).collect()
+        };
+        let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+        for (order, loaded_from) in
+            orders.into_iter().flat_map(|it| (0..=3).map(move |at| (it, at)))
+        {
             let (index, _dir) = open();
+            let names = order.map(|at| stored(segments[at].0));
+            let (updated, loaded) = names.split_at(loaded_from);
             // Each twice, as when two threads find it.
-            for (name, entries) in order.iter().chain(&order).map(|at| segments[*at].clone()) {
-                index.update(&[], [Ok((stored(name), entries))]).unwrap();
+            for name in updated.chunks(1).chain(updated.chunks(1)) {
+                index.update(&[], fetch(name)).unwrap();
+            }
+            if !loaded.is_empty() {
+                index.load(loaded, 1, fetch).unwrap();
             }
             assert_eq!(listed(&index), ["c.1", "a.1"], "{order:?}");
             let generations = ["a", "b", "c"].map(|it| index.generations(&RunId::new(it)).unwrap());
