@@ -215,7 +215,7 @@ groups:
 
       - alert: DagmarHistoryIncomplete
         expr: dagmar_healthy{daemon="coordinator", check="history"} == 0
-        for: 15m
+        for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} cannot read some finished runs"
