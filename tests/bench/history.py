@@ -4,7 +4,7 @@
     python3 tests/bench/history.py DAGMAR GENERATOR
 
 GENERATOR is the example `history` of dagmar-coordinator. The environment sets the sizes: RUNS is the
-length of the history (at least 200,000; by default 4,000,000, which needs 15 GB), and LOAD_SECONDS that of the load (600).
+length of the history (at least 200,000; by default 4,000,000, which needs 20 GB), and LOAD_SECONDS that of the load (600).
 """
 
 import base64
@@ -90,6 +90,8 @@ def measure_history(cluster):
     report("index", f"{size:.1f} GB, built on all three coordinators at once in {time.time() - started:.0f} s")
 
     report("with the history", measure_runs(cluster, LOAD_SECONDS))
+    # The coordinator has closed this thread's idle connection.
+    cluster.connect()
     for name, request in FILTERS.items():
         times = [timed(cluster.call, "RunService/ListRuns", pageSize=50, **request) for _ in range(21)]
         report(f"page, filter: {name}", f"{statistics.median(times) * 1000:.1f} ms (target: 50)")
