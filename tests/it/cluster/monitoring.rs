@@ -100,7 +100,7 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     let cluster = cluster_with_store(ONE_STEP);
     let coordinator = Endpoint::of(&cluster);
     coordinator.wait_for("dagmar_ready", 1.0);
-    let errors = "dagmar_store_errors_total{operation=\"reading\",reason=\"not_found\"}";
+    let errors = "dagmar_store_errors_total{operation=\"reading\",reason=\"unavailable\"}";
     assert_eq!(coordinator.value(errors), Some(0.0));
     let name = cluster.project.read("store/dagmar-store");
     cluster.project.remove("store/dagmar-store");
@@ -110,7 +110,8 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     assert_eq!(coordinator.get("/readyz"), (503, reason.to_owned()));
     assert!(coordinator.value(errors) > Some(0.0));
     let doctor = cluster.dagmar(&["doctor"]).out;
-    assert!(doctor.contains("✗ store        object or bucket not found in file://"), "{doctor}");
+    let store = doctor.lines().find(|line| line.starts_with("✗ store        file://"));
+    assert!(store.is_some_and(|line| line.contains("/store is not mounted")), "{doctor}");
     assert!(doctor.contains("✓ leader       passes on 1 coordinator"), "{doctor}");
     cluster.project.write("store/dagmar-store", &name);
     coordinator.wait_for("dagmar_ready", 1.0);

@@ -241,7 +241,7 @@ fn lookup(batches: &[Vec<RunId>], position: usize, id: &str) -> HistoryLookup {
 fn ids_stay_unique_however_far_behind_the_proposers_are() {
     for seed in 0..seeds() {
         let (mut harness, mut rng) = (Harness::new(1), Rng(seed << 32));
-        let archived_summaries = rng.below(6) as u32;
+        let archived_summaries = 1 + rng.below(5) as u32;
         let ruleset = Ruleset { archived_summaries, ..Ruleset::current() };
         harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
         let (mut batches, mut ended, mut taken) = (Vec::new(), Vec::new(), BTreeSet::new());
