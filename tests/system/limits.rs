@@ -50,7 +50,7 @@ fn cluster(flags: &[&str]) -> Cluster {
     let limits = ["--name", "w", "--task-user", "65534", "--max-processes", "40"];
     let cluster = isolation::cluster(&[&limits, flags].concat(), &[]);
     // The task user may be unable to read the Python in root's PATH.
-    symlink("/usr/bin/python3", cluster.project.path("host/python3")).unwrap();
+    symlink("/usr/bin/python3", cluster.project.path("host/python3")).expect("host is writable");
     cluster.project.write("work.py", WORK);
     wait_for_status(&cluster, "w", "ready");
     cluster
