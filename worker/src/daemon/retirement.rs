@@ -2,7 +2,7 @@
 
 use dagmar_common::time::{BootTime, Span};
 
-/// How long an idle worker tries to tell the leader that it is leaving on purpose.
+/// How long an idle worker tries to announce its exit to the leader.
 const ANNOUNCEMENT_TIMEOUT: Span = Span::from_secs(2);
 
 /// Decides when a worker exits on its own.
