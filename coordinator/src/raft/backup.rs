@@ -12,7 +12,7 @@ use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
-use dagmar_storage::{SharedStore, prerelease};
+use dagmar_storage::{SharedStore, files, prerelease};
 use tokio::runtime::Handle;
 
 use crate::raft::driver::snapshotting;
@@ -35,6 +35,7 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     // A restored state starts a new log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
     let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
+    files::create_dir_all(directory)?;
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
     snapshotting::write(frozen, meta, Box::new(snapshots)).map_err(|error| {

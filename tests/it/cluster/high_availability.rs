@@ -85,8 +85,10 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     });
     other.signal(Signal::INT);
     other.wait();
-    // Without its log it must not vote, and ends.
-    fs::remove_dir_all(cluster.project.path("d/coordinator-3/log")).expect("it is ours");
+    // Without its log it must not vote, and ends. Renaming is atomic, while a recursive removal
+    // would race with the coordinator's writes.
+    let log_dir = cluster.project.path("d/coordinator-3/log");
+    fs::rename(log_dir, cluster.project.path("deleted-log")).expect("it is ours");
     cluster.wipe("coordinator-3");
     let log = cluster.project.read("d/coordinator-3.log");
     assert!(log.contains("was deleted while the coordinator was running"), "{log}");

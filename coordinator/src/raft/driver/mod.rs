@@ -5,6 +5,7 @@ mod instruments;
 pub mod snapshotting;
 mod watchers;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -43,6 +44,12 @@ pub type DriverMember = Member<Sender<Reply>, StateRead>;
 pub enum DriverError {
     #[error("{0}")]
     Disk(String),
+    #[error(
+        "{} was deleted while the coordinator was running; restart the coordinator to rejoin the \
+         cluster with an empty log",
+        .0.display()
+    )]
+    LogDeleted(PathBuf),
     #[error("the embedded worker failed: {0}")]
     Transport(std::io::Error),
     #[error("cannot start a thread: {0}")]
@@ -223,12 +230,22 @@ impl<L: WorkerTransport> Driver<L> {
                 tracing::debug!("stopping the driver");
                 self.is_stopping = true;
             }
-            DriverInput::DiskFailed(reason) => return Err(DriverError::Disk(reason)),
+            DriverInput::DiskFailed(reason) => return Err(self.disk_error(reason)),
             DriverInput::Peer(input) => handle_peer_input(member, input),
             DriverInput::CompactLog => member.purge_log(),
             DriverInput::Wake => {}
         }
         Ok(())
+    }
+
+    /// A deleted log explains a failure better than the operation that noticed it first.
+    fn disk_error(&self, reason: String) -> DriverError {
+        match &self.parts.peers {
+            Some(peers) if !peers.log_dir.exists() => {
+                DriverError::LogDeleted(peers.log_dir.clone())
+            }
+            _ => DriverError::Disk(reason),
+        }
     }
 
     fn handle_output(

@@ -22,7 +22,9 @@ pub enum FailureCause {
 impl FailureCause {
     pub fn of_driver(error: &DriverError) -> Option<FailureCause> {
         Some(match error {
-            DriverError::Disk(_) | DriverError::Halted(HaltReason::DiskHung) => FailureCause::Disk,
+            DriverError::Disk(_)
+            | DriverError::LogDeleted(_)
+            | DriverError::Halted(HaltReason::DiskHung) => FailureCause::Disk,
             DriverError::Halted(HaltReason::LostData(_)) => FailureCause::DamagedLog,
             DriverError::Halted(HaltReason::Diverged { .. }) => FailureCause::Diverged,
             DriverError::Halted(HaltReason::UnreadableEntry { .. }) => FailureCause::UnreadableLog,

@@ -34,11 +34,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         }
         if !log_dir.exists() {
             // A driver that has stopped needs no report.
-            let _ = driver.send(DriverInput::DiskFailed(format!(
-                "{} was deleted while the coordinator was running; restart the coordinator to \
-                 rejoin the cluster with an empty log",
-                log_dir.display()
-            )));
+            let _ = driver.send(DriverInput::DiskFailed("the log is missing".to_owned()));
             return;
         }
         if let StateComparison::LocalDiverged(index) = roster.compare_states() {

@@ -41,7 +41,7 @@ pub struct LocalSnapshots {
 type SnapshotKey = (LogIndex, Term);
 
 impl LocalSnapshots {
-    /// The snapshots beside the log in the directory `store`, which need not exist yet.
+    /// The snapshots beside the log in the directory `store`, which must exist when one is written.
     pub fn new(store: &Path, cluster: ClusterId) -> Self {
         LocalSnapshots { directory: store.join(DIR_NAME), cluster, poisoned: None }
     }
@@ -83,9 +83,12 @@ impl LocalSnapshots {
         meta: &SnapshotMeta,
         resume: bool,
     ) -> Result<PartialSnapshot<'_>, StoreError> {
-        let is_new_dir = !self.directory.exists();
-        std::fs::create_dir_all(&self.directory)
-            .map_err(StoreError::io("create", &self.directory))?;
+        // Without its parents: recreating the directory of a deleted log would hide the loss.
+        let is_new_dir = match std::fs::create_dir(&self.directory) {
+            Ok(()) => true,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
+            Err(error) => return Err(StoreError::io("create", &self.directory)(error)),
+        };
         let path = self.path((meta.index, meta.term)).with_extension(&PARTIAL_SUFFIX[1..]);
         let file = OpenOptions::new()
             .read(true)
@@ -341,6 +344,15 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+
+    #[test]
+    fn a_snapshot_does_not_recreate_the_directory_of_a_deleted_log() {
+        let dir = TempDir::new().unwrap();
+        let deleted = dir.path().join("log");
+        let snapshots = LocalSnapshots::new(&deleted, ClusterId(1));
+        assert!(snapshots.write(&SnapshotMeta::default(), &mut std::iter::empty()).is_err());
+        assert!(!deleted.exists());
+    }
 
     #[test]
     fn a_snapshot_transfer_resumes_after_the_received_chunks() {
