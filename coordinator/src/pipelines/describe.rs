@@ -140,7 +140,7 @@ impl Pipelines {
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
             last_run: pipeline.last_run.as_ref().map(run),
             errors: [
-                self.launch_errors().get(name).map(|error| error.message.clone()),
+                self.launch_errors.message(name),
                 self.objects.error_of(name),
                 self.destinations
                     .check_rules(settings)
@@ -169,7 +169,7 @@ impl DeployedPipelines for Pipelines {
     }
 
     fn start_error(&self, name: &str) -> Option<String> {
-        let launch_error = self.launch_errors().get(name).map(|error| error.message.clone());
+        let launch_error = self.launch_errors.message(name);
         launch_error.or_else(|| self.objects.error_of(name))
     }
 }

@@ -92,7 +92,7 @@ impl LauncherThread {
         if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
             self.last_time = None;
             self.backoffs.clear();
-            self.pipelines.launch_errors().clear();
+            self.pipelines.launch_errors.clear();
             return Ok(false);
         }
         let now = trusted_time(clock::wall(), roster.and_then(|roster| roster.quorum_time()));
@@ -138,7 +138,7 @@ impl LauncherThread {
                 Some((launch, error)) => has_progressed |= self.on_failure(launch, &error)?,
                 None => {
                     self.backoffs.remove(&name);
-                    self.pipelines.launch_errors().remove(&name);
+                    self.pipelines.launch_errors.remove(&name);
                     has_progressed = true;
                 }
             }
@@ -162,12 +162,8 @@ impl LauncherThread {
         Ok(false)
     }
 
-    /// Notifies once for each kind of error, whose message may have changing numbers.
     fn report(&self, name: &Arc<str>, error: &Error) {
-        let text = format!("cannot start a run of {name}: {error}");
-        let reported = Error::new(error.code, text.clone());
-        let previous = self.pipelines.launch_errors().insert(name.clone(), reported);
-        if previous.is_none_or(|previous| previous.code != error.code) {
+        if let Some(text) = self.pipelines.launch_errors.record(name, error) {
             tracing::warn!("{text}");
             self.run_sinks.notify_event("pipeline.blocked", &text);
         }

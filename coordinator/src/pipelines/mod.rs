@@ -5,12 +5,12 @@ mod backfills;
 mod changes;
 mod deploy;
 mod describe;
+mod launch_errors;
 mod launcher;
 mod start;
 pub mod template;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crossbeam_channel::Sender;
 use dagmar_api::{RunService, new_request_id};
@@ -22,6 +22,7 @@ use dagmar_coordinator_core::deployment::{DeployedPipeline, PipelineChange, Pipe
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
+use launch_errors::LaunchErrors;
 pub use launcher::Launcher;
 
 use crate::background::object_poller::ObjectPoller;
@@ -38,8 +39,7 @@ pub struct Pipelines {
     pub objects: ObjectPoller,
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
-    /// Why this leader cannot start the due runs of a pipeline, by name.
-    pub launch_errors: Mutex<BTreeMap<Arc<str>, Error>>,
+    pub launch_errors: LaunchErrors,
 }
 
 impl Pipelines {
@@ -52,7 +52,7 @@ impl Pipelines {
     pub fn remove(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error> {
         let (pipeline, downstream) = (self.find(name)?, self.downstream(name)?);
         self.change(name, PipelineChange::Remove)?;
-        self.launch_errors().remove(name);
+        self.launch_errors.remove(name);
         let waiting = downstream.iter().map(|other| format!("{other} still waits for {name}"));
         let active = pipeline.active_runs().map(|run| format!("{run} continues"));
         let queued =
@@ -81,10 +81,6 @@ impl Pipelines {
             Reply::Created(number) => Ok(number),
             reply => check_reply(reply).map(|()| 0),
         }
-    }
-
-    fn launch_errors(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Error>> {
-        self.launch_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,0 +1,57 @@
+//! Why this leader cannot start the due runs of each pipeline.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use dagmar_common::error::Error;
+
+#[derive(Debug, Default)]
+pub struct LaunchErrors(Mutex<BTreeMap<Arc<str>, Error>>);
+
+impl LaunchErrors {
+    /// Returns the message to report, once for each kind of error: its text may have numbers that
+    /// change with every attempt.
+    pub fn record(&self, pipeline: &Arc<str>, error: &Error) -> Option<String> {
+        let message = format!("cannot start a run of {pipeline}: {error}");
+        let previous = self.lock().insert(pipeline.clone(), Error::new(error.code, &message));
+        previous.is_none_or(|previous| previous.code != error.code).then_some(message)
+    }
+
+    pub fn message(&self, pipeline: &str) -> Option<String> {
+        self.lock().get(pipeline).map(|error| error.message.clone())
+    }
+
+    pub fn remove(&self, pipeline: &str) {
+        self.lock().remove(pipeline);
+    }
+
+    pub fn clear(&self) {
+        self.lock().clear();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Error>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::error::Code;
+
+    use super::*;
+
+    #[test]
+    fn each_kind_of_error_is_reported_once_and_the_latest_text_is_shown() {
+        let errors = LaunchErrors::default();
+        let is_reported = |pipeline: &str, code, text: &str| {
+            errors.record(&pipeline.into(), &Error::new(code, text)).is_some()
+        };
+        assert!(is_reported("etl", Code::Busy, "10 runs wait"));
+        assert!(!is_reported("etl", Code::Busy, "11 runs wait"));
+        assert!(errors.message("etl").is_some_and(|text| text.ends_with("11 runs wait")));
+        assert!(is_reported("train", Code::Busy, "11 runs wait"));
+        assert!(is_reported("etl", Code::Storage, "the disk is full"));
+        errors.remove("etl");
+        assert!(is_reported("etl", Code::Storage, "the disk is full"));
+    }
+}
