@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use crate::support::artifacts::{PIPELINE, check_artifact_flow};
 use crate::support::cluster::Cluster;
+use crate::support::monitoring::Endpoint;
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 use crate::tools::bucket::{Bucket, Fault};
 
@@ -41,9 +42,7 @@ fn small_files_share_requests_and_truncation_is_detected() {
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(bucket.forwarded() - before < 100, "{} requests", bucket.forwarded() - before);
     assert_eq!(bucket.proxy.truncate_after.load(Ordering::Relaxed), 0, "a blob was cut");
-    let mut server = TcpStream::connect(&bucket.address).expect("the proxy listens");
-    write!(server, "GET /files?prefix=team/blobs HTTP/1.0\r\nHost: s3\r\n\r\n").expect("it reads");
-    let listing = std::io::read_to_string(server).expect("the server answers");
+    let listing = bucket.list("team/blobs");
     assert_eq!(listing.matches("<Size>2000</Size>").count(), 1, "the pack is complete");
 }
 
@@ -82,6 +81,42 @@ fn the_results_of_a_step_survive_expired_credentials() {
     set_expired(false);
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!((followed.code, &*followed.out), (Some(0), "two | kept\n"), "{followed:?}");
+}
+
+#[test]
+fn a_store_that_denies_deletions_does_not_grow() {
+    let bucket = Bucket::start();
+    let project = TestProject::with("steps: {a: {command: 'true', requires: {zone: none}}}");
+    let mut cluster = Cluster::with_settings(project, bucket.settings());
+    let runs = ["kept", "removed"];
+    for run in runs {
+        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
+    }
+    // The next coordinator archives both in one segment, so removing one has to copy the other.
+    bucket.proxy.has_expired.store(true, Ordering::Relaxed);
+    for run in runs {
+        assert_eq!(cluster.dagmar(&["cancel", run]).code, Some(0));
+    }
+    Cluster::kill(&mut cluster.coordinator);
+    bucket.proxy.has_expired.store(false, Ordering::Relaxed);
+    cluster.start_coordinator();
+    let coordinator = Endpoint::of(&cluster);
+    coordinator.wait_for("dagmar_ready", 1.0);
+    coordinator.wait_for("dagmar_archive_backlog_runs", 0.0);
+    let segments = || bucket.list("team/history").matches("<Key>").count();
+
+    bucket.proxy.protects_history.store(true, Ordering::Relaxed);
+    let output = cluster.dagmar(&["rm", "removed"]);
+    assert!(output.err.contains("access denied"), "{output:?}");
+    let denied = || bucket.proxy.denied_deletions.load(Ordering::Relaxed);
+    let (segments_before, denied_before) = (segments(), denied());
+    wait_until("the deletion is retried", || (denied() >= denied_before + 2).then_some(()));
+    assert_eq!(segments(), segments_before);
+
+    bucket.proxy.protects_history.store(false, Ordering::Relaxed);
+    wait_until("the old segment is deleted", || (segments() < segments_before).then_some(()));
+    let listed = cluster.dagmar(&["ls"]).out;
+    assert!(listed.contains("kept") && !listed.contains("removed"), "{listed}");
 }
 
 #[test]

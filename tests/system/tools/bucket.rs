@@ -48,6 +48,9 @@ pub struct Proxy {
     held: Mutex<BTreeSet<Vec<u8>>>,
     forwarded: AtomicU32,
     pub expired: AtomicU32,
+    /// While this is true, finished runs cannot be deleted.
+    pub protects_history: AtomicBool,
+    pub denied_deletions: AtomicU32,
 }
 
 impl Proxy {
@@ -141,6 +144,14 @@ impl Bucket {
         assert!(response.contains(" 200 OK"), "{response}");
     }
 
+    /// The XML that lists the objects with a prefix.
+    pub fn list(&self, prefix: &str) -> String {
+        let mut server = TcpStream::connect(&self.address).expect("the proxy listens");
+        write!(server, "GET /files?prefix={prefix} HTTP/1.0\r\nHost: s3\r\n\r\n")
+            .expect("it reads");
+        std::io::read_to_string(server).expect("the server answers")
+    }
+
     pub fn inject(&self, faults: &[Fault]) {
         self.proxy.faults.lock().expect("not poisoned").extend(faults);
     }
@@ -148,6 +159,13 @@ impl Bucket {
     pub fn forwarded(&self) -> u32 {
         self.proxy.forwarded.load(Ordering::Relaxed)
     }
+}
+
+/// A bulk deletion is a POST with the keys in its body.
+fn deletes_history(head: &str, body: &[u8]) -> bool {
+    let is_bulk = head.starts_with("POST") && head.contains("?delete");
+    (head.starts_with("DELETE") && head.contains("/history/"))
+        || (is_bulk && String::from_utf8_lossy(body).contains("/history/"))
 }
 
 /// Serves one request, and closes the connection.
@@ -175,6 +193,10 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
         client.write_all(reason.as_bytes())
     };
     let refuse = |client, status| refuse_with(client, status, "");
+    if proxy.protects_history.load(Ordering::Relaxed) && deletes_history(&head, &body) {
+        proxy.denied_deletions.fetch_add(1, Ordering::Relaxed);
+        return refuse(client, "403 Forbidden");
+    }
     let fault = proxy.next_fault();
     match fault {
         Some(Fault::Expired) => {
