@@ -217,7 +217,7 @@ steps:
       x=12345678 i=0
       while [ $i -lt 24 ]; do x=$x$x; i=$((i + 1)); done
       echo ${#x}
-      sleep 2 # for the engine's next sample
+      sleep 5 # for the engine's next sample
 "#,
     );
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();

@@ -7,8 +7,12 @@ use crate::support::cluster::Cluster;
 use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{TestProject, wait_until};
 
-const PIPELINE: &str =
-    "steps: {say: {command: 'echo said $DAGMAR_RUN; test $DAGMAR_ATTEMPT != 1'}}";
+/// Another step fails, or the output would also be in the archive, as the failure's last lines.
+const PIPELINE: &str = "
+steps:
+  say: {command: 'echo said $DAGMAR_RUN'}
+  check: {needs: [say], command: 'test $DAGMAR_ATTEMPT != 1'}
+";
 
 #[test]
 fn finished_runs_survive_the_loss_of_every_local_copy() {

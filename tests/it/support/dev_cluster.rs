@@ -1,6 +1,7 @@
 //! A replicated cluster of three coordinators.
 
 use std::fs;
+use std::net::TcpStream;
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -63,8 +64,12 @@ impl DevCluster {
 
     /// Wipes a coordinator's disk once it has exited. The provisioned keys stay.
     pub fn wipe(&self, name: &str) {
-        let (address, _) = self.coordinator(name);
-        wait_until("it is gone", || std::net::TcpStream::connect(&address).is_err().then_some(()));
+        let (address, pid) = self.coordinator(name);
+        // A failing process closes its port before it exits, and a killed one afterwards.
+        wait_until("it has exited", || {
+            fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty().then_some(())
+        });
+        wait_until("its port is closed", || TcpStream::connect(&address).err());
         let data_dir = format!("d/{name}");
         for name in self.project.list(&data_dir) {
             let path = self.project.path(&data_dir).join(&name);
