@@ -61,6 +61,20 @@ tests:
           - labels: '{alertname="DagmarNoLeader", severity="critical"}'
             value: 1
 
+  - name: DagmarRestoreNeeded
+    interval: 1m
+    input_series:
+      - series: 'dagmar_healthy{daemon="coordinator", check="restore", instance="c1"}'
+        values: 0x6
+      - series: 'dagmar_healthy{daemon="coordinator", check="restore", instance="c2"}'
+        values: 1x6
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{alertname="DagmarRestoreNeeded", severity="critical"}'
+            value: 1
+
   - name: DagmarCoordinatorIsolated
     interval: 1m
     input_series:

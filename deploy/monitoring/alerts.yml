@@ -39,6 +39,14 @@ groups:
           summary: "The cluster has no working leader"
           runbook: docs/operations/runbook.md#dagmarnoleader
 
+      - alert: DagmarRestoreNeeded
+        expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="restore"}) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "All coordinators have lost their data, and the store has a backup"
+          runbook: docs/operations/runbook.md#dagmarrestoreneeded
+
       - alert: DagmarCoordinatorIsolated
         expr: |
           dagmar_healthy{daemon="coordinator", check="leader"} == 0

@@ -150,19 +150,8 @@ pub fn protect_backups(
 ) -> Result<(), Error> {
     let store = store.filter(|_| LocalLogStore::is_uninitialized(&data_dir.join("log")));
     let Some(store) = store else { return Ok(()) };
-    let Some((_, created_at)) = runtime.block_on(backup::newest(store))? else { return Ok(()) };
-    let (url, data_dir) = (store.url(), data_dir.display());
-    let message =
-        format!("{url} contains a backup of another cluster, taken at {}", created_at.rfc3339());
-    Err(Error::new(Code::Usage, message)
-        .with_detail(format!(
-            "{data_dir} has no log, and a new cluster would overwrite that backup"
-        ))
-        .with_help(format!(
-            "dagmar coordinator restore {url} --data {data_dir}    with the original certificate \
-             authority"
-        ))
-        .with_help("--store URL    with another location, for a new cluster"))
+    let found = runtime.block_on(backup::unrestored(store))?;
+    found.map_or(Ok(()), |error| Err(error.at(data_dir.display().to_string())))
 }
 
 fn no_backup_error(store: &str) -> Error {

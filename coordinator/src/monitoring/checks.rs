@@ -15,6 +15,7 @@ pub const LEADER: Check =
 const DISK: Check = Check::required("disk", "the disk is nearly full");
 const STORE: Check = Check::required("store", "this coordinator cannot use the store");
 const MEMBERSHIP: Check = Check::required("membership", "this coordinator is not a voter");
+const RESTORE: Check = Check::required("restore", "the cluster must be restored from its backup");
 const PEERS: Check = Check::advisory("peers", "another coordinator is unreachable");
 const CONSISTENCY: Check = Check::advisory("consistency", "the coordinators' states differ");
 const CLOCK: Check = Check::advisory("clock", "the clock differs from the majority's");
@@ -51,6 +52,7 @@ pub struct PeerFacts {
     members: Vec<MemberStatus>,
     is_voter: bool,
     is_removed: bool,
+    unrestored_backup: Option<Error>,
     comparison: StateComparison,
     quorum_time: Option<WallTime>,
 }
@@ -67,6 +69,7 @@ impl Observation {
         if let Some(peers) = &self.peers {
             results.extend([
                 MEMBERSHIP.with_error(peers.membership_error()),
+                RESTORE.with_error(peers.unrestored_backup.clone()),
                 PEERS.with_error(peers.unreachable_error()),
                 CONSISTENCY.with_error(peers.consistency_error()),
                 CLOCK.with_error(peers.clock_error(self.now)),
@@ -105,6 +108,7 @@ impl PeerFacts {
             is_voter: members.iter().any(|it| it.replica == roster.local_id() && it.is_voter),
             members,
             is_removed: roster.is_removed(),
+            unrestored_backup: roster.unrestored_backup(),
             comparison: roster.compare_states(),
             quorum_time: roster.quorum_time(),
         }
@@ -211,6 +215,7 @@ mod tests {
             members: [1, 2, 3].map(member).to_vec(),
             is_voter: true,
             is_removed: false,
+            unrestored_backup: None,
             comparison: StateComparison::Equal,
             quorum_time: Some(NOW.minus(Span::from_secs(4))),
         };

@@ -151,6 +151,22 @@ pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, E
     }))
 }
 
+/// The error for a new cluster in a store that has a backup, which the cluster would overwrite.
+pub async fn unrestored(store: &SharedStore) -> Result<Option<Error>, Error> {
+    let Some((_, created_at)) = newest(store).await? else { return Ok(None) };
+    let url = store.url();
+    let message =
+        format!("{url} contains a backup of another cluster, taken at {}", created_at.rfc3339());
+    let error = Error::new(Code::Usage, message)
+        .with_detail("this coordinator has no log, and a new cluster would overwrite that backup")
+        .with_help(format!(
+            "dagmar coordinator restore {url} --data DIR    on one host, with the original \
+             certificate authority"
+        ))
+        .with_help("--store URL    with another location, for a new cluster");
+    Ok(Some(error))
+}
+
 /// Refuses the store of a pre-release cluster, whose backups and files a new one would replace.
 pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
     let Some((name, _)) = newest(store).await? else { return Ok(()) };

@@ -32,11 +32,6 @@ fn quoted_after<'a>(text: &'a str, label: &'a str) -> impl Iterator<Item = &'a s
     text.split(label).skip(1).filter_map(|rest| rest.strip_prefix("=\"")?.split('"').next())
 }
 
-fn endpoint(cluster: &DevCluster, name: &str) -> Endpoint {
-    let token = cluster.project.read("d/coordinator-1/token");
-    Endpoint { address: cluster.coordinator(name).0, token }
-}
-
 #[test]
 fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
     let scrapes = scrapes_after_a_run().concat();
@@ -162,7 +157,7 @@ fn a_secret_provider_that_fails_is_counted() {
 fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_results() {
     let cluster = DevCluster::with(&format!("name: etl\n{ONE_STEP}"));
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
-    let [first, second, third] = names.map(|name| endpoint(&cluster, name));
+    let [first, second, third] = names.map(|name| Endpoint::of_member(&cluster, name));
     cluster.wait_for_voters(&first.address);
     let succeed = |arguments: &[&str]| {
         let output = cluster.dagmar(arguments, &second.address);
@@ -178,7 +173,8 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     let token = succeed(&["token", "create", "viewer", "--for", "prometheus", "--quiet"]);
 
     // The leader loses its disk.
-    fs::remove_dir_all(cluster.project.path("d/coordinator-1/log")).expect("it is ours");
+    let log_dir = cluster.project.path("d/coordinator-1/log");
+    fs::rename(log_dir, cluster.project.path("deleted-log")).expect("it is ours");
     let failed = |peer: &Endpoint, cause| {
         format!("dagmar_raft_peer_failed{{peer=\"{}\",cause=\"{cause}\"}}", peer.address)
     };
@@ -186,7 +182,9 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     second.wait_for(&format!("dagmar_raft_peer_reachable{{peer=\"{}\"}}", first.address), 0.0);
     let inherited = || second.value(success).or(third.value(success));
     assert_eq!(wait_until("the next leader has the success", inherited), time);
-    assert!(second.value("dagmar_raft_leader_changes_total") > Some(0.0));
+    wait_until("the election is counted", || {
+        second.value("dagmar_raft_leader_changes_total").filter(|count| *count > 0.0)
+    });
     let logs = || [names[1], names[2]].map(|name| cluster.project.read(&format!("d/{name}.log")));
     for line in ["was elected leader", "following the leader", "health check failed: cannot reach"]
     {

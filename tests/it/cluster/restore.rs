@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::support::dev_cluster::DevCluster;
+use crate::support::monitoring::Endpoint;
 use crate::support::project::{signal, wait_until};
 
 /// Each step leaves a mark with the name of its run. The second one waits.
@@ -90,10 +91,14 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     // A name with `#` is an incomplete file.
     let is_complete = |name: &String| !name.contains('#');
     let backups = || cluster.project.list("d/store/backups").into_iter().filter(is_complete).max();
-    let before = backups();
-    // Any change triggers another backup.
-    run("c");
-    wait_until("there is a backup", || (backups() > before).then_some(()));
+    // A backup that is being written may be older than the second step; the one after it is not.
+    let back_up = |change: &dyn Fn()| {
+        let before = backups();
+        change();
+        wait_until("there is another backup", || (backups() > before).then_some(()));
+    };
+    back_up(&|| run("c"));
+    back_up(&|| assert_eq!(cluster.dagmar(&["pause", "c"], &first).code, Some(0)));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     all.iter().for_each(|name| cluster.destroy(name));
     cluster.project.write("ran", "");
@@ -104,6 +109,8 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     wait_until("they are warned", || {
         log().contains("contains a backup of another cluster").then_some(())
     });
+    Endpoint::of_member(&cluster, "coordinator-1")
+        .wait_for(r#"dagmar_healthy{daemon="coordinator",check="restore"}"#, 0.0);
     let store = format!("file://{}", cluster.project.path("d/store").display());
     let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
     let refused = cluster.project.dagmar(&restore);

@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use serde_json::Value as Json;
 
 use super::cluster::{Cluster, ClusterSettings};
+use super::dev_cluster::DevCluster;
 use super::project::{RunningCommand, TestProject, wait_until};
 use super::repository;
 
@@ -19,6 +20,11 @@ pub struct Endpoint {
 impl Endpoint {
     pub fn of(cluster: &Cluster) -> Endpoint {
         Endpoint { address: cluster.address.clone(), token: cluster.project.read("c/token") }
+    }
+
+    pub fn of_member(cluster: &DevCluster, name: &str) -> Endpoint {
+        let token = cluster.project.read("d/coordinator-1/token");
+        Endpoint { address: cluster.coordinator(name).0, token }
     }
 
     /// Returns the status and the body.

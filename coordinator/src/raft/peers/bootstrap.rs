@@ -121,17 +121,14 @@ impl JoiningMember {
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
     /// old backups.
     fn protect_backups(&self, step: BootstrapStep) -> BootstrapStep {
-        let (BootstrapStep::Bootstrap(_), Some(store)) = (&step, &self.store) else { return step };
-        match self.network.runtime().block_on(backup::newest(store)) {
-            Ok(None) => step,
-            Ok(Some((_, created_at))) => BootstrapStep::Wait(format!(
-                "{url} contains a backup of another cluster, taken at {created_at}; run \
-                 `coordinator restore {url} --data DIR` on one host, or use another --store",
-                url = store.url(),
-                created_at = created_at.rfc3339(),
-            )),
-            Err(error) => BootstrapStep::Wait(format!("cannot check for backups: {error}")),
-        }
+        let store = self.store.as_ref().filter(|_| matches!(step, BootstrapStep::Bootstrap(_)));
+        let check = |store| self.network.runtime().block_on(backup::unrestored(store));
+        let found = match store.map(check).transpose() {
+            Ok(found) => found.flatten(),
+            Err(error) => return BootstrapStep::Wait(format!("cannot check for backups: {error}")),
+        };
+        self.roster.set_unrestored_backup(found.clone());
+        found.map_or(step, |error| BootstrapStep::Wait(error.message))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
+use dagmar_common::error::Error;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
@@ -77,6 +78,8 @@ struct RosterState {
     checksums: Vec<StateHash>,
     /// Why this member cannot use the shared store.
     store_error: Option<String>,
+    /// The backup that keeps this member from starting a new cluster.
+    unrestored_backup: Option<Error>,
     /// The last fatal error of each member, and when it was reported.
     failures: BTreeMap<ReplicaId, (FailureCause, Instant)>,
 }
@@ -241,6 +244,14 @@ impl Roster {
 
     pub fn set_store_error(&self, reason: Option<String>) {
         self.lock().store_error = reason;
+    }
+
+    pub fn set_unrestored_backup(&self, error: Option<Error>) {
+        self.lock().unrestored_backup = error;
+    }
+
+    pub fn unrestored_backup(&self) -> Option<Error> {
+        self.lock().unrestored_backup.clone()
     }
 
     pub fn name_of(&self, replica: ReplicaId) -> String {
