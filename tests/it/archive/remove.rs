@@ -8,6 +8,7 @@ use walkdir::WalkDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::dev_cluster::DevCluster;
+use crate::support::monitoring::Endpoint;
 use crate::support::project::{CommandOutput, TestProject, wait_until};
 use crate::support::secrets::assert_not_stored;
 
@@ -324,6 +325,8 @@ fn output_of_expired_runs_is_deleted_from_workers() {
     let mut cluster = Cluster::with(FILES);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));
+    // Only archived runs expire, and the second sweep comes an hour after the first.
+    Endpoint::of(&cluster).wait_for("dagmar_archive_backlog_runs", 0.0);
     Cluster::kill(&mut cluster.coordinator);
     let segments = cluster.project.list("w/logs");
     assert_eq!(segments.len(), 1);
