@@ -240,18 +240,21 @@ pub fn is_plain_path(path: &Path) -> bool {
     bytes.len() <= TREE_PATH_BYTES_MAX && bytes.split(|byte| *byte == b'/').all(is_name)
 }
 
-/// A path as text. Bytes that are not UTF-8, and control characters, appear as `\xNN`.
+/// A path as text. Bytes that are not UTF-8, control characters and characters that reorder the
+/// text after them appear as `\xNN`.
 pub fn display_path(path: &Path) -> String {
+    let escape = |byte: &u8| format!("\\x{byte:02x}");
     let mut text = String::new();
     for chunk in path.as_os_str().as_bytes().utf8_chunks() {
         for character in chunk.valid().chars() {
-            if character.is_ascii_control() {
-                text += &format!("\\x{:02x}", u32::from(character));
+            let reorders = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+            if character.is_ascii_control() || reorders {
+                text.extend(character.to_string().as_bytes().iter().map(escape));
             } else {
                 text.push(character);
             }
         }
-        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+        text.extend(chunk.invalid().iter().map(escape));
     }
     text
 }
@@ -313,6 +316,12 @@ mod tests {
         let content =
             FileContent { hash: Digest::of(b"x"), size: 1, is_executable: true, location };
         DataRef::File { name: OsStr::from_bytes(name).into(), content }
+    }
+
+    #[test]
+    fn a_displayed_path_cannot_fake_its_extension() {
+        let path = Path::new("é\n\u{202e}txt.exe");
+        assert_eq!(display_path(path), r"é\x0a\xe2\x80\xaetxt.exe");
     }
 
     #[test]

@@ -21,10 +21,10 @@ use crate::RunBackend;
 
 const ITEMS_PER_KIND: usize = 20;
 
-/// Identifies one generation of a run, even if the id of a removed run is used again.
 /// How long a failure needs attention.
 const FAILURE_PERIOD: Span = Span::from_secs(7 * 86_400);
 
+/// Identifies one generation of a run, even if the id of a removed run is used again.
 type Generation = (RunId, u32, WallTime);
 
 /// What takes a run log to find out, and never changes. Each call drops the entries that it does
