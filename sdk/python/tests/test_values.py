@@ -98,6 +98,8 @@ class Trial:
         ({1: (numpy.bool_(True), float("nan"))}, {"1": [True, "NaN"]}),
         ({"a": numpy.arange(2), "b": numpy.zeros(10**6)}, {"a": [0, 1], "b": "<ndarray>"}),
         ([("x" * 100,)] * 100, "<list>"),
+        (range(1000, 2000), "<range(1000, 2000)>"),
+        (range(10**5000), "<range>"),
         ({"dagmar_data": 1}, "<dict>"),
         ((iter([1]),), ["<list_iterator>"]),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import sys
 from collections.abc import Mapping, Sized
 from types import FunctionType
 from typing import Any
@@ -35,6 +36,9 @@ def view(value: object) -> Any:
 
 def placeholder(value: object) -> str:
     """Not `repr`, which may contain an address that differs from run to run."""
+    # Its bounds are what tells one batch of a map from another.
+    if type(value) is range and max(map(abs, (value.start, value.stop, value.step))) <= sys.maxsize:
+        return f"<{value!r}>"
     is_named = type(value) is FunctionType or issubclass(type(value), type)
     named: Any = value if is_named else type(value)
     return f"<{named.__name__.strip('<>')[:_NAME_CHARS_MAX]}>"
