@@ -184,3 +184,14 @@ ${chain.join("\n")}
   await last.click();
   await expect(page).toHaveURL(/#\/run\/one\/last$/);
 });
+
+test("a run says that it is late until it ends", async ({ page, project }) => {
+  project.write("pipeline.yaml", `{deadline: 1s, steps: {a: {command: ${waitFor("go")}}}}`);
+  await project.exec("run", "--detach", "--run-id", "one");
+  await page.goto((await project.ui()).url("/run/one"));
+  await expect(page.getByText("past its deadline")).toBeVisible();
+  await expectAccessible(page);
+  project.write("go", "");
+  await expect(stateOf(page)).toHaveText("done");
+  await expect(page.getByText("past its deadline")).toBeHidden();
+});

@@ -1,6 +1,6 @@
 import { TriangleAlert } from "lucide-preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
-import { ErrorNotice } from "@/components/Feedback";
+import { ErrorNotice, Loading } from "@/components/Feedback";
 import { STATE_ICONS } from "@/components/Status";
 import { TableFooter } from "@/components/Table";
 import { Tooltips } from "@/components/Tooltip";
@@ -168,7 +168,7 @@ export function Grid({ columns, period, selection }: Props) {
           </table>
         </div>
       </Tooltips>
-      {timelines.error && <ErrorNotice error={timelines.error} />}
+      {timelines.error ? <ErrorNotice error={timelines.error} /> : !timelines.data && <Loading />}
       <TableFooter>
         <Legend
           states={states}

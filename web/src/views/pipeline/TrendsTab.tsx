@@ -75,7 +75,15 @@ function Charts({ runs, isByPartition }: { runs: RunSummary[]; isByPartition: bo
   return (
     <>
       <div class="columns" style={{ alignItems: "stretch" }}>
-        <Chart title="Run duration" series={[runDurations(runs)]} {...durationAxes} />
+        <Chart
+          title={
+            runs.some((run) => run.generation)
+              ? "Run duration, except retried runs"
+              : "Run duration"
+          }
+          series={[runDurations(runs)]}
+          {...durationAxes}
+        />
         <Loaded query={timelines}>
           {() =>
             steps.length > 0 && (

@@ -2,7 +2,7 @@ import { expect, test } from "@playwright/test";
 import { dateAxis, partitionColumn } from "./columns";
 import { changedValues, parameterFields, splitOffset } from "./parameters";
 import { contains, toggle } from "./ranges";
-import { metricCharts, summariseMetrics } from "./trends";
+import { metricCharts, runDurations, summariseMetrics } from "./trends";
 
 test("the Run form sends only changed and required values", () => {
   const fields = parameterFields({
@@ -72,5 +72,18 @@ test("the items of a map are summarised by their mean and their range", () => {
     [null, 2],
     [null, 3],
     [null, 1],
+  ]);
+});
+
+test("the duration of a retry is not plotted as that of its run", () => {
+  const run = {
+    status: "RUN_STATUS_SUCCEEDED",
+    state: "RUN_STATE_SUCCEEDED",
+    submitTime: "2026-12-01T06:00:00Z",
+    endTime: "2026-12-01T06:00:02Z",
+  } as const;
+  expect(runDurations([run, { ...run, generation: 1 }]).points).toEqual([
+    [0, 2000],
+    [1, null],
   ]);
 });

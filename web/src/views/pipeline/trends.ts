@@ -61,8 +61,9 @@ export function metricCharts(runs: (RunMetrics | undefined)[]) {
   });
 }
 
+/** A retried run is a gap: its duration covers only the steps of its last retry. */
 export const runDurations = (runs: RunSummary[]) =>
-  series("duration", runs, (run) => runDuration(run));
+  series("duration", runs, (run) => (run.generation ? undefined : runDuration(run)));
 
 /** The durations of the steps that ran and succeeded, slowest step first. */
 export function stepDurations(runs: (GetTimelineResponse | null | undefined)[]): Series[] {

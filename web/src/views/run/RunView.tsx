@@ -1,6 +1,7 @@
-import { CalendarRange, Tag as TagIcon } from "lucide-preact";
+import { AlarmClock, CalendarRange, Tag as TagIcon } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useLiveRun } from "@/api/live-run";
+import { useCall, useCan } from "@/api/queries";
 import type { RunSummary } from "@/api/schema";
 import { Message, Notice } from "@/components/Feedback";
 import { Page, Tabs } from "@/components/Page";
@@ -60,12 +61,14 @@ export function RunView() {
   );
 }
 
-function Badges({ run: { state, version, partition, tag } }: { run: RunSummary }) {
+function Badges({ run }: { run: RunSummary }) {
+  const { runId, state, version, partition, tag } = run;
   return (
     <>
       <span class="row" role="status" aria-label="State of the run">
         <StatusBadge state={stateOf(state)} />
       </span>
+      {!hasEnded(run) && <LateBadge runId={runId} />}
       {version ? <Tag title="Version of the pipeline">v{version}</Tag> : null}
       {partition && (
         <Tag icon={CalendarRange} title="Partition">
@@ -78,6 +81,20 @@ function Badges({ run: { state, version, partition, tag } }: { run: RunSummary }
         </Tag>
       )}
     </>
+  );
+}
+
+function LateBadge({ runId }: { runId?: string }) {
+  const method = "OverviewService/ListAttentionItems";
+  const { items = [] } = useCall(method, {}, { enabled: useCan(method), poll: true }).data ?? {};
+  const late = items.find(
+    ({ kind, run }) => kind === "ATTENTION_KIND_LATE" && run?.runId === runId,
+  );
+  if (!late) return null;
+  return (
+    <Tag tone="warning" icon={AlarmClock}>
+      {late.message}
+    </Tag>
   );
 }
 

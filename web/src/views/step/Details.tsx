@@ -19,23 +19,25 @@ export function Details({ step }: { step: Step }) {
   const note = lastAttemptNote(step);
   const hasOutputsTab = tabsOf(step).includes("data");
   return (
-    <div class="columns">
-      <div class="stack">
-        <Definition step={step} />
-        {cache?.reasons && <CacheReasons reasons={cache.reasons} />}
-        {attempts.length > 0 && <AttemptTable attempts={attempts} />}
-        {!hasOutputsTab && visibleValues(row?.outputs).length > 0 && (
-          <Card title="Outputs">
-            <Values values={row?.outputs} />
-          </Card>
+    <div class="stack">
+      {attempts.length > 0 && <AttemptTable attempts={attempts} />}
+      <div class="columns">
+        <div class="stack">
+          <Definition step={step} />
+          {cache?.reasons && <CacheReasons reasons={cache.reasons} />}
+          {!hasOutputsTab && visibleValues(row?.outputs).length > 0 && (
+            <Card title="Outputs">
+              <Values values={row?.outputs} />
+            </Card>
+          )}
+        </div>
+        {(code || environment) && (
+          <div class="stack">
+            {code && <CodeVersion code={code} note={note} />}
+            {environment && <Environment environment={environment} note={note} />}
+          </div>
         )}
       </div>
-      {(code || environment) && (
-        <div class="stack">
-          {code && <CodeVersion code={code} note={note} />}
-          {environment && <Environment environment={environment} note={note} />}
-        </div>
-      )}
     </div>
   );
 }

@@ -10,7 +10,8 @@ const TOOLTIP_LENGTH = 30;
 
 export function DataTable({ artifact, table }: { artifact: Artifact; table: TableHead }) {
   const { columns, shownRowCount } = table;
-  const unreadCount = columns.filter(({ cells }) => !cells).length;
+  const unreadCount = columns.filter(({ cells, error }) => !cells && !error).length;
+  const [failed, ...alsoFailed] = columns.filter(({ error }) => error);
   return (
     <>
       <Viewport artifact={artifact}>
@@ -44,6 +45,12 @@ export function DataTable({ artifact, table }: { artifact: Artifact; table: Tabl
         <span>{capitalize(describeExtent(table))}</span>
         {unreadCount > 0 && (
           <span>The values of {plural(unreadCount, "column")} are too large to preview.</span>
+        )}
+        {failed && (
+          <span>
+            Cannot read the column <code>{failed.name}</code>: {failed.error}.
+            {alsoFailed.length > 0 && ` Cannot read ${plural(alsoFailed.length, "other column")}.`}
+          </span>
         )}
       </TableFooter>
     </>

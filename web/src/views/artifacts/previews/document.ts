@@ -25,6 +25,7 @@ const MAX_CHARACTERS = 1_000_000;
 const MAX_BLOCK_CHARACTERS = 20_000;
 const MAX_BLOCK_LINES = 200;
 const IMAGE_TYPES = ["image/png", "image/jpeg", "image/gif", "image/webp"];
+const NEEDS_JUPYTER = "Open the notebook in Jupyter to see this output.";
 
 const marked = new Marked({ renderer: { checkbox: ({ checked }) => (checked ? "☑ " : "☐ ") } });
 
@@ -110,8 +111,11 @@ function outputBlock(output: Record<string, unknown>): Block {
   if (image) return { type: "image", url: `data:${image};base64,${asText(data[image])}` };
   if (data["text/html"]) return { type: "html", html: asText(data["text/html"]) };
   if (data["text/markdown"]) return markdownBlock(asText(data["text/markdown"]));
-  const text = asText(data["text/plain"]) || "This output can only be displayed in Jupyter.";
-  return { type: "text", text: excerpt(text) };
+  // Beside another format, the plain text is only a description, such as `<Figure>`.
+  const { "text/plain": plain, ...otherFormats } = data;
+  const isComplete = plain && Object.keys(otherFormats).length === 0;
+  const lines = [excerpt(asText(plain)), isComplete ? "" : NEEDS_JUPYTER];
+  return { type: "text", text: lines.filter(Boolean).join("\n") };
 }
 
 // biome-ignore lint/suspicious/noControlCharactersInRegex: it matches the codes of a terminal

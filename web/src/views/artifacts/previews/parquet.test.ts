@@ -133,6 +133,25 @@ test("a page that would expand beyond the budget is not decompressed", async () 
   ]);
 });
 
+test("a column that cannot be decoded does not hide the others", async () => {
+  const interval = { type: "FIXED_LEN_BYTE_ARRAY", type_length: 12 } as const;
+  const { columns } = await previewOf({
+    schema: [
+      { name: "root", num_children: 2 },
+      { name: "age", ...interval, converted_type: "INTERVAL", repetition_type: "REQUIRED" },
+      { name: "id", type: "INT32", repetition_type: "REQUIRED" },
+    ],
+    columnData: [
+      { name: "age", data: [new Uint8Array(12)] },
+      { name: "id", data: [7] },
+    ],
+  });
+  expect(columns.map(({ cells, error }) => cells ?? error)).toEqual([
+    expect.stringContaining("interval"),
+    ["7"],
+  ]);
+});
+
 test("other files are refused", async () => {
   const file = (text: string) => preview(new TextEncoder().encode(text).buffer);
   await expect(file("a")).rejects.toThrow("not a Parquet file");

@@ -71,9 +71,13 @@ export async function readParquet(size: number, read: Read): Promise<TableHead> 
     return await readTable(size, await withCachedEnds(size, read));
   } catch (error) {
     if (error instanceof Unsupported) throw error;
-    const detail = error instanceof Error ? clip(error.message) : error;
-    throw new Error(`it is damaged, or uses an unsupported feature (${detail})`);
+    throw new Error(describeFailure(error));
   }
+}
+
+function describeFailure(error: unknown): string {
+  const detail = error instanceof Error ? clip(error.message) : error;
+  return `it is damaged, or uses an unsupported feature (${detail})`;
 }
 
 async function withCachedEnds(size: number, read: Read): Promise<Read> {
@@ -100,12 +104,15 @@ async function readTable(size: number, read: Read): Promise<TableHead> {
   const readRemainingFields = async () => {
     for (const [index, field] of fields) {
       const type = typeName(field);
-      const cells = await readCells(source, field);
+      const content = await readCells(source, field).then(
+        (cells) => ({ cells }),
+        (error) => ({ error: describeFailure(error) }),
+      );
       columns[index] = {
         name: clip(field.element.name),
         type,
         isNumeric: isNumericType(type),
-        cells,
+        ...content,
       };
     }
   };

@@ -71,3 +71,13 @@ test("a notebook may have any shape", () => {
   ]);
   expect(() => parse(null)).toThrow("not a Jupyter notebook");
 });
+
+test("a notebook says if it shows only the description of an output", () => {
+  const outputs = [{ "text/plain": "3" }, { "text/plain": "<Figure>", "image/svg+xml": "<svg/>" }];
+  const cell = { cell_type: "code", source: "f()", outputs: outputs.map((data) => ({ data })) };
+  const text = JSON.stringify({ cells: [cell] });
+  expect(parseDocument({ text, isTruncated: false, isNotebook: true }).blocks.slice(1)).toEqual([
+    { type: "text", text: "3" },
+    { type: "text", text: "<Figure>\nOpen the notebook in Jupyter to see this output." },
+  ]);
+});

@@ -10,8 +10,10 @@ export interface Column {
   name: string;
   type?: string;
   isNumeric: boolean;
-  /** Undefined if reading them would have exceeded a limit. */
+  /** Undefined if reading them has failed, or would have exceeded a limit. */
   cells?: (string | null)[];
+  /** Why reading the cells has failed. */
+  error?: string;
 }
 
 export interface TableHead {
