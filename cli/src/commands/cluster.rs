@@ -220,14 +220,9 @@ fn not_a_voter_error(progress: String) -> Error {
 fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>, Error> {
     let status = client.status()?;
     let leader = members.iter().find(|member| member.is_leader);
-    let reachable = members.iter().filter(|member| member.is_reachable).count();
     let mut lines = vec![format!("cluster {} (dagmar {})", status.cluster_id, status.version)];
     if let Some(leader) = leader {
-        lines.push(format!(
-            "{} is the leader; {reachable} of {} coordinators reachable",
-            leader.address,
-            members.len()
-        ));
+        lines.push(format!("{} is the leader; {}", leader.address, format_reachable(members)));
     }
     let disconnected = match status.disconnected_worker_count {
         0 => String::new(),
@@ -244,6 +239,17 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
         format_count(steps, "step")
     ));
     Ok(lines)
+}
+
+/// Counts learners separately: until they vote, they do not help the cluster to survive a failure.
+fn format_reachable(members: &[Coordinator]) -> String {
+    let (voters, learners): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_voter);
+    let reachable = voters.iter().filter(|member| member.is_reachable).count();
+    let joining = match learners.len() {
+        0 => String::new(),
+        count => format!(", and {count} not voting yet"),
+    };
+    format!("{reachable} of {} coordinators reachable{joining}", voters.len())
 }
 
 /// Finds a coordinator by its address or an id prefix.
@@ -272,6 +278,18 @@ fn to_json(member: &Coordinator) -> Json {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_learner_does_not_count_as_a_reachable_coordinator() {
+        let member =
+            |is_voter, is_reachable| Coordinator { is_voter, is_reachable, ..Default::default() };
+        let with_third = |third| format_reachable(&[member(true, true), member(true, true), third]);
+        assert_eq!(with_third(member(true, false)), "2 of 3 coordinators reachable");
+        assert_eq!(
+            with_third(member(false, true)),
+            "2 of 2 coordinators reachable, and 1 not voting yet"
+        );
+    }
 
     #[test]
     fn a_coordinator_is_named_by_its_address_or_its_id() {
