@@ -35,8 +35,8 @@ def view(value: object) -> Any:
 
 
 def placeholder(value: object) -> str:
-    """Not `repr`, which may contain an address that differs from run to run."""
-    # Its bounds are what tells one batch of a map from another.
+    """Names the type, because most `repr`s contain an address that differs from run to run."""
+    # The batches of a map are often ranges, which differ only in their bounds.
     if type(value) is range and max(map(abs, (value.start, value.stop, value.step))) <= sys.maxsize:
         return f"<{value!r}>"
     is_named = type(value) is FunctionType or issubclass(type(value), type)
