@@ -20,6 +20,7 @@ pub mod logical_time;
 pub mod map_items;
 pub mod markers;
 pub mod member;
+pub mod namespace;
 pub mod output;
 pub mod parameter;
 pub mod partition;

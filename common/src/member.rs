@@ -1,10 +1,15 @@
 //! Members of a cluster: their roles, and their names as certificates carry them.
 
+use std::collections::BTreeMap;
 use std::fmt;
+
+use bincode::{Decode, Encode};
+
+use crate::namespace::Namespace;
 
 /// The permissions of a member. Each of the first four roles includes those before it; the last two
 /// are for machines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Role {
     /// Reads runs and their output.
     Viewer,
@@ -43,6 +48,20 @@ impl Role {
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
+    }
+}
+
+/// The roles of a user or an API client.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Grants {
+    /// Applies to the cluster itself, and to every namespace.
+    pub cluster: Option<Role>,
+    pub namespaces: BTreeMap<Namespace, Role>,
+}
+
+impl Grants {
+    pub fn role_in(&self, namespace: &Namespace) -> Option<Role> {
+        self.cluster.max(self.namespaces.get(namespace).copied())
     }
 }
 

@@ -13,6 +13,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
 use dagmar_common::lease::{MapNames, OutputSource, OutputValue, StartTrial, TrialName};
 use dagmar_common::map_items::ItemsRequest;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::Submission;
 use dagmar_common::scope::{Rank, Scope, ValueView};
@@ -57,6 +58,7 @@ pub(crate) fn changed_variables(
 ) -> Vec<KeyPart> {
     let Submission { run, tag, context, .. } = submission;
     let name = TrialName {
+        namespace: Namespace::DEFAULT,
         run: RunNo::default(),
         run_id: run.clone(),
         origin: Default::default(),
@@ -353,6 +355,7 @@ impl Walk<'_> {
         };
         let Submission { run, tag, context, .. } = self.submission;
         let name = TrialName {
+            namespace: Namespace::DEFAULT,
             run: RunNo::default(),
             run_id: run.clone(),
             origin: Default::default(),

@@ -13,6 +13,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
@@ -311,6 +312,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> WorkerIdentity {
         labels: vec![(PLACEMENT_WILDCARD.to_owned(), PLACEMENT_WILDCARD.to_owned())],
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
         enforcement: Enforcement::None,
+        namespaces: NamespaceSet::All,
         protocol_version: PROTOCOL_VERSION,
         resources: capacity.amounts,
         lost_after: None,
@@ -389,6 +391,7 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         labels: identity.labels,
         binary_version: identity.binary_version,
         enforcement: identity.enforcement,
+        namespaces: identity.namespaces,
         protocol_version: identity.protocol_version,
         resources: identity.resources,
         held,

@@ -89,6 +89,7 @@ impl Worker {
             labels: identity.labels,
             binary_version: identity.binary_version,
             enforcement: identity.enforcement,
+            namespaces: identity.namespaces,
             protocol_version: identity.protocol_version,
             resources: identity.resources,
             held: self.agent.as_ref().map(Agent::fences).unwrap_or_default(),

@@ -17,6 +17,7 @@ use anyhow::{Context, Result, ensure};
 use dagmar_common::graph::{self, Function, Resources, Shell, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{StartTrial, TrialName, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::Scope;
 use dagmar_worker::executor::TrialReport;
 use dagmar_worker::executor::process::{ExecutorConfig, TrialRunner};
@@ -208,6 +209,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
     StartTrial {
         fence: Fence(number as u64 + 1),
         name: TrialName {
+            namespace: Namespace::DEFAULT,
             run: RunNo(1),
             run_id: RunId::new("bench"),
             origin: Default::default(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{Function, Resources, Shell, Task, TaskCommand};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{StartTrial, TrialName};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::Scope;
 
 /// A trial of a shell script.
@@ -14,6 +15,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
     StartTrial {
         fence: Fence(fence),
         name: TrialName {
+            namespace: Namespace::DEFAULT,
             run: RunNo(7),
             run_id: RunId::new("calm-run"),
             origin: Default::default(),

@@ -19,6 +19,7 @@ pub use self::generated::*;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
 use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
+use crate::namespace::Namespace;
 use crate::record::{CodeIdentity, RunStatus};
 use crate::time::WallTime;
 
@@ -75,6 +76,10 @@ impl RunContext {
         self.encode_to_vec().into()
     }
 
+    pub fn namespace(&self) -> Result<Namespace, InvalidContext> {
+        Namespace::from_field(&self.namespace).map_err(|_| InvalidContext::Malformed("namespace"))
+    }
+
     /// Checks what the types cannot express.
     pub fn validate(&self) -> Result<(), InvalidContext> {
         let size = self.encoded_len();
@@ -97,6 +102,7 @@ impl RunContext {
         let require = |field, is_valid: bool| {
             if is_valid { Ok(()) } else { Err(InvalidContext::Malformed(field)) }
         };
+        self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
         require("notifier.target", self.notifier.is_none() || self.notifier_address().is_some())?;
         // The outbox of alerts keeps a copy.

@@ -8,6 +8,7 @@ use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
+use crate::namespace::{Namespace, NamespaceSet};
 use crate::scope::Scope;
 use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
@@ -120,6 +121,8 @@ pub struct Hello {
     /// Why the worker takes no leases at the moment; None if it is healthy.
     pub unhealthy_reason: Option<String>,
     pub enforcement: Enforcement,
+    /// The namespaces whose steps the worker runs.
+    pub namespaces: NamespaceSet,
     pub held: Vec<HeldFence>,
 }
 
@@ -309,6 +312,7 @@ pub struct MapNames {
 #[derive(Clone, Debug)]
 pub struct TrialName {
     pub run: RunNo,
+    pub namespace: Namespace,
     pub run_id: RunId,
     /// Distinguishes the trace of the run from those of other runs with the same id.
     pub origin: WallTime,

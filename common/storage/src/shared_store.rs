@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use dagmar_common::namespace::{NAMESPACES_DIR, Namespace};
 use md5::{Digest as _, Md5};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -60,6 +61,9 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SharedStore {
     url: String,
     store: Arc<dyn ObjectStore>,
+    /// The prefix in the URL.
+    root: Key,
+    /// The prefix of the selected namespace.
     prefix: Key,
     /// Set for a `file:` URL.
     directory: Option<PathBuf>,
@@ -117,10 +121,20 @@ impl SharedStore {
         Ok(SharedStore {
             url,
             store,
+            root: prefix.clone(),
             prefix,
             directory: mounted,
             was_named: Arc::new(is_named.into()),
         })
+    }
+
+    /// The part of the store that belongs to a namespace.
+    pub fn for_namespace(&self, namespace: &Namespace) -> SharedStore {
+        let mut prefix = self.root.clone();
+        if !namespace.is_default() {
+            prefix = prefix.join(NAMESPACES_DIR).join(namespace.as_str());
+        }
+        SharedStore { prefix, ..self.clone() }
     }
 
     /// Fails if a directory has lost its name. A mount point without its file system looks like an
@@ -202,7 +216,7 @@ impl SharedStore {
             attempt += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let key = self.prefix.clone().join(NAME_KEY);
+        let key = self.root.clone().join(NAME_KEY);
         match (read(&key).await, new_name) {
             (Ok(name), _) => Ok(String::from_utf8_lossy(&name).into_owned()),
             (Err(StoreError::NotFound { .. }), Some(name)) => {
@@ -643,8 +657,11 @@ impl SharedStore {
 
     /// Checks read access with one request. The store must have a name.
     pub async fn check(&self) -> Result<(), Error> {
-        let read =
-            timeout(HEALTH_CHECK_TIMEOUT, self.while_mounted(self.get_bytes(NAME_KEY))).await;
+        let read = timeout(
+            HEALTH_CHECK_TIMEOUT,
+            self.while_mounted(self.for_namespace(&Namespace::DEFAULT).get_bytes(NAME_KEY)),
+        )
+        .await;
         read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?.map(drop)
     }
 
@@ -653,7 +670,7 @@ impl SharedStore {
             return Ok(());
         }
         let probe = SharedStore::open_with_retry_timeout(&self.url, PROBE_RETRY_TIMEOUT)?;
-        let key = self.prefix.clone().join(NAME_KEY);
+        let key = self.root.clone().join(NAME_KEY);
         match timeout(HEALTH_CHECK_TIMEOUT, probe.store.head(&key)).await {
             Ok(Ok(_) | Err(StoreError::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(self.error("reading", &error)),

@@ -8,6 +8,7 @@ use dagmar_common::ids::{
     Session, Term, WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::record::{ApprovalDecision, RunStatus};
 use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -238,6 +239,8 @@ pub struct WorkerHello {
     pub binary_version: String,
     /// How it enforces the limits of steps, for display.
     pub enforcement: Enforcement,
+    /// The namespaces whose steps the worker runs.
+    pub namespaces: NamespaceSet,
     /// The version of its lease protocol.
     pub protocol_version: u32,
     /// Resources other than CPUs, such as `memory` in bytes; sorted by name.

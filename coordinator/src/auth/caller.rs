@@ -3,6 +3,7 @@
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{MemberName, Role};
+use dagmar_common::namespace::Namespace;
 use dagmar_daemon::user;
 use tonic::Extensions;
 
@@ -33,6 +34,19 @@ impl Caller {
             }
             Caller::Anonymous => Submitter { name: "anonymous".to_owned(), role: String::new() },
         }
+    }
+
+    /// The role that applies to the cluster itself, and to every namespace.
+    pub fn cluster_role(&self) -> Option<Role> {
+        match self {
+            Caller::Local => Some(Role::Admin),
+            Caller::Member(member) => Some(member.role).filter(|role| *role <= Role::Admin),
+            Caller::Anonymous => None,
+        }
+    }
+
+    pub fn role_in(&self, _namespace: &Namespace) -> Option<Role> {
+        self.cluster_role()
     }
 
     /// Whether the caller may act as this worker.

@@ -9,6 +9,7 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::WallTime;
 use prost::Message;
@@ -49,6 +50,7 @@ impl StartEncoder {
                 task,
                 scope: Some(scope_to_wire(&start.scope.overlay, base)),
                 run_number: run.0,
+                namespace: start.name.namespace.to_field(),
                 run_id: run_id.as_str().to_owned(),
                 origin_micros: start.name.origin.0,
                 tag: tag.to_string(),
@@ -223,6 +225,8 @@ impl StartDecoder {
             fence: Fence(trial.fence),
             name: TrialName {
                 run: RunNo(trial.run_number),
+                namespace: Namespace::from_field(&trial.namespace)
+                    .map_err(|_| MalformedMessage("namespace"))?,
                 run_id: RunId::new(&trial.run_id),
                 origin: WallTime(trial.origin_micros),
                 tag: trial.tag.into(),

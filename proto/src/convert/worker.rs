@@ -8,6 +8,7 @@ use dagmar_common::lease::{
     ResidentFunction, ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus,
     truncate_reason,
 };
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::value::Value;
 
 use super::MalformedMessage;
@@ -177,6 +178,7 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         lost_after: hello.lost_after.map(duration),
         unhealthy_reason: hello.unhealthy_reason,
         enforcement: enforcement_to_wire(hello.enforcement),
+        namespaces: hello.namespaces.to_field(),
     }
 }
 
@@ -205,6 +207,8 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         lost_after: hello.lost_after.as_ref().map(span),
         unhealthy_reason: hello.unhealthy_reason.map(|reason| truncate_reason(&reason).to_owned()),
         enforcement: enforcement_from_wire(hello.enforcement),
+        namespaces: NamespaceSet::from_field(&hello.namespaces)
+            .map_err(|_| MalformedMessage("namespaces"))?,
         held: held.collect::<Result<_, _>>()?,
     })
 }

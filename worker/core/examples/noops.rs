@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use dagmar_common::graph::{Function, Resources, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, Session, StreamNo};
 use dagmar_common::lease::{FromWorker, Sequenced, StartTrial, ToWorker, TrialName};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Now, WallTime};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
 
@@ -78,6 +79,7 @@ fn task() -> Arc<Task> {
 
 fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
     let name = TrialName {
+        namespace: Namespace::DEFAULT,
         run: RunNo(1),
         run_id: RunId::new("bench"),
         origin: Default::default(),

@@ -9,6 +9,7 @@ use dagmar_common::lease::{
     Sequenced, StartTrial, ToWorker, TrialName, TrialStatus,
 };
 use dagmar_common::limits::{OUTCOME_BATCH_DELAY, SUPERVISOR_QUEUE_FACTOR};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -180,6 +181,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         ..Task::default()
     };
     let name = TrialName {
+        namespace: Namespace::DEFAULT,
         run: RunNo(1),
         run_id: RunId::new("r"),
         origin: Default::default(),

@@ -29,6 +29,7 @@ use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, pa
 use dagmar_common::limits::{
     CACHE_BYTES_DEFAULT, STEP_PROCESSES_DEFAULT, TERMINATION_GRACE_PERIOD,
 };
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_common::trace_ids;
 use dagmar_daemon::log::LogArguments;
@@ -216,6 +217,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         resources,
         lost_after: arguments.lost_after,
         enforcement: limits.enforcement(),
+        namespaces: NamespaceSet::All,
     };
     let (events, inputs) = unbounded();
     let waker = events.clone();

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use dagmar_common::graph::{Function, Resources, Shell, Task, TaskCommand};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{Outcome, StartTrial, TrialName};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
@@ -232,6 +233,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
     StartTrial {
         fence: Fence(fence),
         name: TrialName {
+            namespace: Namespace::DEFAULT,
             run: RunNo(1),
             run_id: RunId::new("calm-run"),
             origin: Default::default(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, RunNo, SectionNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeCounts, RunStatus};
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
@@ -94,6 +95,9 @@ impl State {
         if submit.history.position < self.runs.archived.forgotten {
             return Err(Refusal::StaleHistory);
         }
+        let namespace = context.fields.namespace().map_err(|error| Refusal::InvalidParameters {
+            reason: format!("invalid run context: {error}"),
+        })?;
         self.check_ticket(&submit, &context.fields)?;
         let parent = self.find_parent(&context.fields, generation)?;
         let id = self.free_run_id(&submit, generation)?;
@@ -115,6 +119,7 @@ impl State {
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
         run.context = context;
+        run.namespace = namespace;
         run.submitted = entry.wall;
         run.first_index = entry.index;
         run.generation = generation;
@@ -247,6 +252,7 @@ fn new_run(
         queue_of,
         initial_scope: Arc::new(Scope { overlay: initial, base: None }),
         context: StoredContext::default(),
+        namespace: Namespace::DEFAULT,
         status: RunStatus::Running,
         stop: None,
         submitted: Default::default(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::LeaseState;
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::usage::Enforcement;
 
@@ -70,6 +71,7 @@ impl State {
         row.labels = hello.labels.into();
         row.binary_version = hello.binary_version.into();
         row.enforcement = hello.enforcement;
+        row.namespaces = hello.namespaces;
         row.protocol_version = hello.protocol_version;
         let previous = row.terminates_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
@@ -141,6 +143,7 @@ impl State {
             unhealthy_reason: None,
             binary_version: Arc::default(),
             enforcement: Enforcement::None,
+            namespaces: NamespaceSet::All,
             protocol_version: 0,
             resources: Arc::default(),
             used_resources: BTreeMap::new(),

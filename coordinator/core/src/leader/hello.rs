@@ -204,6 +204,7 @@ fn hello_command(hello: &Hello) -> Command {
         labels: hello.labels,
         binary_version: hello.binary_version,
         enforcement: hello.enforcement,
+        namespaces: hello.namespaces,
         protocol_version: hello.protocol_version,
         resources: hello.resources,
         held: hello.held,

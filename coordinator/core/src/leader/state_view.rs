@@ -85,6 +85,7 @@ impl StateView for State {
                 && worker.labels == hello.labels
                 && worker.binary_version == hello.binary_version
                 && worker.enforcement == hello.enforcement
+                && *worker.namespaces == hello.namespaces
                 && worker.protocol_version == hello.protocol_version
                 && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
                 && worker.unhealthy_reason == hello.unhealthy_reason.as_deref()

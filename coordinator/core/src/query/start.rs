@@ -57,6 +57,7 @@ impl State {
             fence,
             name: TrialName {
                 run: run.number,
+                namespace: run.namespace.clone(),
                 run_id: run.id.clone(),
                 origin: context.export_time.unwrap_or(run.submitted),
                 tag: run.tag.clone(),

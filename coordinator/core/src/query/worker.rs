@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
@@ -25,6 +26,7 @@ pub struct WorkerView<'a> {
     pub labels: &'a [(String, String)],
     pub binary_version: &'a str,
     pub enforcement: Enforcement,
+    pub namespaces: &'a NamespaceSet,
     pub protocol_version: u32,
     pub resources: &'a [(String, u64)],
     /// The amounts of them that are in use.
@@ -77,6 +79,7 @@ impl State {
             labels: &row.labels,
             binary_version: &row.binary_version,
             enforcement: row.enforcement,
+            namespaces: &row.namespaces,
             protocol_version: row.protocol_version,
             resources: &row.resources,
             used_resources: &row.used_resources,

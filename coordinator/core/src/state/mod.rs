@@ -37,6 +37,7 @@ use worker::{LeaderEpoch, Workers};
 use crate::alerts::Alerts;
 use crate::deployment::Deployments;
 use crate::effect::mix_hash;
+use crate::namespaces::NamespaceTable;
 use crate::placement::Scheduler;
 use crate::placement::locality::FileHolders;
 use crate::ruleset::Ruleset;
@@ -54,6 +55,7 @@ pub struct State {
     pub(crate) last_run: RunNo,
     /// Numbers nodes in the order in which they become ready.
     pub(crate) ready_sequence: u64,
+    pub(crate) namespaces: NamespaceTable,
     pub(crate) runs: RunTable,
     pub(crate) workers: Workers,
     pub(crate) leases: Leases,
@@ -110,6 +112,7 @@ impl State {
             leader_epoch: LeaderEpoch::default(),
             last_run: RunNo(0),
             ready_sequence: 0,
+            namespaces: NamespaceTable::default(),
             runs: RunTable::default(),
             workers: Workers::default(),
             leases: Leases::default(),
@@ -196,6 +199,10 @@ impl State {
 
     pub fn deployments(&self) -> &Deployments {
         &self.deployments
+    }
+
+    pub fn namespaces(&self) -> &NamespaceTable {
+        &self.namespaces
     }
 
     pub fn worker_no(&self, worker: WorkerId) -> Option<WorkerNo> {

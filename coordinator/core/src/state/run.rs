@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::graph::{NodeKind, Section};
 use dagmar_common::ids::{Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{ApprovalDecision, NodeCounts, NodeRecord, RunStatus};
 use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
@@ -30,6 +31,7 @@ pub(crate) struct StoredContext {
 #[derive(Clone, Debug)]
 pub(crate) struct RunRow {
     pub number: RunNo,
+    pub namespace: Namespace,
     pub id: RunId,
     pub tag: Arc<str>,
     pub graph: Arc<SharedGraph>,

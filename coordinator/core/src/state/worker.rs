@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{LIFETIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
@@ -52,6 +53,8 @@ pub(crate) struct WorkerRow {
     pub unhealthy_reason: Option<Arc<str>>,
     pub binary_version: Arc<str>,
     pub enforcement: Enforcement,
+    /// The namespaces whose steps the worker runs.
+    pub namespaces: NamespaceSet,
     pub protocol_version: u32,
     /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,

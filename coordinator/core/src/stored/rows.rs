@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::pool::PoolId;
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
@@ -15,6 +16,7 @@ use crate::alerts::Alerts;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
+use crate::namespaces::NamespaceTable;
 use crate::placement::pools::{PoolUsage, Pools};
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};
@@ -35,6 +37,7 @@ use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
+encoded!(Namespace, NamespaceSet, NamespaceTable);
 numbered!(Enforcement { None = 0, Watchdog = 1, CgroupV1 = 2, CgroupV2 = 3 });
 numbered!(NodeStatus {
     Waiting = 0,
@@ -192,6 +195,7 @@ fields!(MergeState { next, names });
 fields!(MergedValue { values, last, is_list });
 fields!(RunRow {
     number,
+    namespace,
     id,
     tag,
     graph,
@@ -272,6 +276,7 @@ fields!(WorkerRow {
     is_draining,
     binary_version,
     enforcement,
+    namespaces,
     protocol_version,
     resources,
     unhealthy_reason;

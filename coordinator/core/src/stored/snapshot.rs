@@ -36,6 +36,7 @@ impl State {
             leader_epoch: self.leader_epoch,
             last_run: self.last_run,
             ready_sequence: self.ready_sequence,
+            namespaces: self.namespaces.clone(),
             runs,
             workers: self.workers.clone(),
             leases: self.leases.freeze(),
@@ -146,6 +147,7 @@ impl Pack for State {
         self.leader_epoch.pack(writer);
         self.last_run.pack(writer);
         self.ready_sequence.pack(writer);
+        self.namespaces.pack(writer);
         pack_graphs(self, writer);
         self.runs.slots.pack(writer);
         self.runs.free.pack(writer);
@@ -172,6 +174,7 @@ impl Pack for State {
         state.leader_epoch = Pack::unpack(reader)?;
         state.last_run = Pack::unpack(reader)?;
         state.ready_sequence = Pack::unpack(reader)?;
+        state.namespaces = Pack::unpack(reader)?;
         unpack_graphs(reader)?;
         state.runs.slots = Pack::unpack(reader)?;
         state.runs.free = Pack::unpack(reader)?;

@@ -14,6 +14,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::record::RunStatus;
@@ -221,6 +222,7 @@ fn worker_commands() -> Vec<Command> {
         unhealthy_reason: Some("its disk is full".to_owned()),
         binary_version: "0.1.0".into(),
         enforcement: Enforcement::CgroupV2,
+        namespaces: NamespaceSet::All,
         protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
         enforces_pools: false,

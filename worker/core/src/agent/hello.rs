@@ -3,6 +3,7 @@
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_common::lease::Hello;
 use dagmar_common::limits::UNHEALTHY_DURATION_MIN;
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::Span;
 use dagmar_common::usage::Enforcement;
 
@@ -21,6 +22,8 @@ pub struct WorkerIdentity {
     /// The version of the worker binary, for display.
     pub binary_version: String,
     pub enforcement: Enforcement,
+    /// The namespaces whose steps the worker runs.
+    pub namespaces: NamespaceSet,
     /// The version of the lease messages that it speaks.
     pub protocol_version: u32,
     /// Resources besides CPUs, as `memory` in bytes; sorted by name.
@@ -45,6 +48,7 @@ impl Agent {
             labels: identity.labels,
             binary_version: identity.binary_version,
             enforcement: identity.enforcement,
+            namespaces: identity.namespaces.clone(),
             protocol_version: identity.protocol_version,
             resources: identity.resources,
             lost_after: identity.lost_after,
