@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "dagmar/v1/overview.proto",
     "dagmar/v1/worker.proto",
     "dagmar/v1/pool.proto",
+    "dagmar/v1/namespace.proto",
     "dagmar/v1/worker_admin.proto",
     "dagmar/v1/blob.proto",
     "dagmar/v1/access.proto",

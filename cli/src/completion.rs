@@ -58,7 +58,8 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 fn session() -> Result<Session, Error> {
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
-    let session = Session::new(ColorChoice::Never)?;
+    let namespace = flag_value("--namespace").map(|name| name.parse()).transpose()?;
+    let session = Session::new(ColorChoice::Never, namespace)?;
     session.select(on.as_deref(), token_file.as_deref().map(Path::new))
 }
 

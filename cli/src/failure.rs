@@ -8,7 +8,7 @@ use dagmar_submission::RetryRequestError;
 
 use crate::exit::Exit;
 use crate::render::{Screen, error};
-use crate::session::Response;
+use crate::session::{Response, Session};
 
 /// The result of a command.
 pub type CommandResult = Result<Exit, Failure>;
@@ -50,6 +50,14 @@ impl From<io::Error> for Failure {
 }
 
 impl Failure {
+    /// Adapts the commands in the help to the session.
+    pub fn suggesting(mut self, session: &Session) -> Failure {
+        if let Failure::Error(error) = &mut self {
+            error.help.iter_mut().for_each(|help| *help = session.suggesting(help));
+        }
+        self
+    }
+
     /// Reports the failure on stderr and returns the exit code.
     pub fn print_to_stderr(&self, screen: &Screen, as_json: bool) -> Exit {
         let (text, exit) = self.render(screen, as_json);

@@ -211,8 +211,7 @@ fn show(
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
     let is_queued = || service.summary(run).is_ok_and(|it| it.state() == RunState::Queued);
     if has_lines && foreground.is_none() && is_queued() {
-        session
-            .hint(&format!("{run} is queued behind other runs of its pipeline: dagmar why {run}"));
+        session.hint(&format!("{run} is queued behind other runs: dagmar why {run}"));
     }
     // The display shows the progress bars of steps above its own lines.
     let mode = if is_drawn { RedrawMode::Never } else { RedrawMode::of(session.out) };

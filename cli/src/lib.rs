@@ -48,10 +48,12 @@ pub fn main() -> ExitCode {
     let prints_run_log = arguments.command.as_ref().is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
     let (color, response) = (arguments.color, Response::new(arguments.response_file.clone()));
-    let result = Session::new(color)
+    let result = Session::new(color, arguments.namespace.clone())
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
-        .and_then(|session| commands::execute(&session, arguments));
+        .and_then(|session| {
+            commands::execute(&session, arguments).map_err(|it| it.suggesting(&session))
+        });
     match result {
         Ok(exit) => exit.into(),
         Err(failure) if prints_run_log => failure.respond(&response).into(),

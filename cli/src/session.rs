@@ -14,6 +14,7 @@ use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::step_path::format_step_path;
 use dagmar_compiler::Diagnostics;
 use dagmar_proto::v1;
@@ -27,6 +28,7 @@ use dagmar_worker::task::python::{PythonSdk, shared_library_dir};
 use crate::failure::Failure;
 use crate::options::ColorChoice;
 use crate::render::Screen;
+use crate::render::suggestions;
 use crate::render::text::escaped;
 use crate::render::upload::progress_line;
 use crate::run_reference::Reference;
@@ -108,6 +110,8 @@ impl RunTarget {
 
 #[derive(Default)]
 struct Stderr {
+    /// The value of `--namespace`, which suggested commands repeat.
+    namespace: Option<Namespace>,
     is_quiet: AtomicBool,
     was_written: AtomicBool,
     /// Whether the current line holds a progress bar.
@@ -115,9 +119,10 @@ struct Stderr {
 }
 
 impl Session {
-    /// A session for the runs of the working directory.
-    pub fn new(color: ColorChoice) -> Result<Self, Error> {
-        let (project, stderr) = (Project::current()?, Arc::<Stderr>::default());
+    /// A session for the runs of the working directory. `namespace` is the value of `--namespace`.
+    pub fn new(color: ColorChoice, namespace: Option<Namespace>) -> Result<Self, Error> {
+        let project = Project::current()?;
+        let stderr = Arc::new(Stderr { namespace, ..Stderr::default() });
         let directory = StandaloneBackend::new(project.clone(), stderr.notices());
         Ok(Session {
             service: directory.service(),
@@ -154,7 +159,21 @@ impl Session {
     /// Connects to a cluster, named by a context or by addresses.
     pub fn connect(&self, address: &str, token_file: Option<&Path>) -> Result<Arc<Client>, Error> {
         let (addresses, credentials) = contexts::find(address, token_file)?;
-        Ok(Arc::new(Client::connect(&addresses, &credentials)?.with_notices(self.notices())))
+        let namespace = match self.namespace_flag() {
+            Some(namespace) => namespace.clone(),
+            None => contexts::selected_namespace(address)?,
+        };
+        let client = Client::connect(&addresses, &credentials)?.in_namespace(namespace);
+        Ok(Arc::new(client.with_notices(self.notices())))
+    }
+
+    pub fn namespace_flag(&self) -> Option<&Namespace> {
+        self.stderr.namespace.as_ref()
+    }
+
+    /// Repeats `--namespace` in the commands that a text for stdout suggests.
+    pub fn suggesting(&self, text: &str) -> String {
+        suggestions::in_namespace(text, self.namespace_flag())
     }
 
     /// The same session for a cluster.
@@ -261,6 +280,7 @@ impl Stderr {
     fn print(&self, text: &str) {
         self.was_written.store(true, Ordering::Relaxed);
         let clear = if self.has_bar.swap(false, Ordering::Relaxed) { CLEAR_LINE } else { "" };
+        let text = suggestions::in_namespace(text, self.namespace.as_ref());
         // A closed stderr must not stop a run.
         let _ = writeln!(std::io::stderr(), "{clear}{text}");
     }

@@ -17,6 +17,9 @@ pub const NAMESPACE_HEADER: &str = "dagmar-namespace";
 /// The directory, in a store or a data directory, that holds all namespaces except `default`.
 pub const NAMESPACES_DIR: &str = "namespaces";
 
+pub const WEIGHT_MAX: u32 = 1_000;
+pub const DESCRIPTION_BYTES_MAX: usize = 256;
+
 const DEFAULT_NAME: &str = "default";
 const NAME_BYTES_MAX: usize = 32;
 

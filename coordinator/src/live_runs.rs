@@ -319,6 +319,9 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         Refusal::NotStaged | Refusal::StagingFull | Refusal::StaleHistory => {
             Error::new(Code::Busy, "too many concurrent submissions; try again later")
         }
+        Refusal::Namespace { namespace, reason } => {
+            crate::grpc::namespaces::refusal_error(&namespace, reason)
+        }
         Refusal::UnsupportedByReplicas => {
             Error::new(Code::Newer, "a coordinator in this cluster runs an older version")
                 .with_detail("that version does not support this request")

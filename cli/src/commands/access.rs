@@ -88,6 +88,11 @@ pub enum ContextAction {
         #[arg(long = "as", value_name = "NAME")]
         member: Option<String>,
     },
+    /// Make a context use the namespace in --namespace, or else the first one that you have
+    Set {
+        /// Name of the context
+        name: String,
+    },
     /// List saved contexts
     #[command(visible_alias = "list")]
     Ls,
@@ -206,6 +211,11 @@ pub fn context(
         ContextAction::Add { name, address, member } => {
             add(session, name, address, member.as_deref(), token_file)
         }
+        ContextAction::Set { name } => {
+            let namespace = contexts::set_namespace(name, session.namespace_flag())?;
+            print_line(format!("context {name} uses namespace {namespace}"))?;
+            Ok(Exit::Success)
+        }
         ContextAction::Ls => list(),
         ContextAction::Rm { name } => {
             contexts::remove(name)?;
@@ -232,6 +242,10 @@ fn add(
         Scheme::Https => save_api_token(name, &endpoints, token_file)?,
     };
     print_line(format!("joined {endpoints} as {member} ({role})"))?;
+    let namespace = contexts::set_namespace(name, session.namespace_flag())?;
+    if !namespace.is_default() {
+        print_line(format!("context {name} uses namespace {namespace}"))?;
+    }
     session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
     Ok(Exit::Success)
 }
@@ -302,7 +316,12 @@ fn list() -> CommandResult {
     for SavedContext { name, addresses, role, expires_at, .. } in contexts::list()? {
         let address = addresses.map_or_else(String::new, |it| it.to_comma_separated());
         let (role, until) = (role.map_or("member", Role::as_str), expires_at.rfc3339());
-        print_line(format!("{name:<16} {address:<24} {role:<10} until {}", &until[..10]))?;
+        let namespace = Some(contexts::saved_namespace(&name)?).filter(|it| !it.is_default());
+        let namespace = namespace.map_or_else(String::new, |it| format!("  namespace {it}"));
+        print_line(format!(
+            "{name:<16} {address:<24} {role:<10} until {}{namespace}",
+            &until[..10]
+        ))?;
     }
     Ok(Exit::Success)
 }

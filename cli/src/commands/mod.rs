@@ -24,6 +24,7 @@ mod lint;
 mod logs;
 mod ls;
 mod metrics;
+mod namespace;
 mod pause;
 mod pipeline;
 pub mod pipeline_help;
@@ -50,6 +51,7 @@ use std::path::{Path, PathBuf};
 use clap::{Parser, Subcommand};
 pub use completion::complete_if_requested;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
 use dagmar_coordinator::daemon::CoordinatorArguments;
 use dagmar_standalone::bundle::is_bundle;
 
@@ -73,6 +75,9 @@ pub struct Arguments {
     /// [env: DAGMAR_ADDR]
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub on: Option<String>,
+    /// Namespace on the cluster [default: that of the context] [env: DAGMAR_NAMESPACE]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub namespace: Option<Namespace>,
     /// Use this directory, even if DAGMAR_ADDR is set or inside a cluster step
     #[arg(long, global = true)]
     pub local: bool,
@@ -169,6 +174,8 @@ pub enum Command {
     Worker(worker::WorkerCommand),
     /// Manage the coordinators of a cluster
     Cluster(cluster::ClusterArguments),
+    /// Share a cluster between teams, with weights and quotas
+    Namespace(namespace::NamespaceArguments),
     /// Create and revoke access tokens
     Token(access::TokenArguments),
     /// Join clusters and manage the saved contexts for --on
@@ -219,6 +226,7 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
     let address = address(&arguments);
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
     let Some(command) = &mut arguments.command else { return help::print_intro() };
+    check_namespace(session, command, on)?;
     let session = &match (take_bundle(command), command.scope()) {
         (Some(file), _) => session.on_bundle(&file)?,
         (None, CommandScope::Directory) => session.select(None, token_file)?,
@@ -259,6 +267,9 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
         Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
         Command::Import(arguments) => import::execute(session, arguments, on),
+        Command::Namespace(arguments) => {
+            namespace::execute(session, on, token_file, &arguments.action)
+        }
         Command::Pool(arguments) => pool::execute(session, &arguments.action),
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
@@ -281,6 +292,23 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Bench(arguments) => success(bench::embedded(arguments)),
         Command::Detached => detached::execute(session),
         Command::Supervisor => Ok(Exit::Usage),
+    }
+}
+
+/// Refuses a `--namespace` that would silently have no effect.
+fn check_namespace(session: &Session, command: &Command, on: Option<&str>) -> Result<(), Error> {
+    let is_local = match command.scope() {
+        CommandScope::Directory | CommandScope::Either => on.is_none(),
+        CommandScope::Cluster => false,
+        CommandScope::None => matches!(command, Command::Compile(_) | Command::Schedule(_)),
+    };
+    match session.namespace_flag().filter(|namespace| is_local && !namespace.is_default()) {
+        None => Ok(()),
+        Some(namespace) => {
+            Err(Error::new(Code::Usage, format!("--namespace {namespace} needs a cluster"))
+                .with_detail("this command works in the current directory, which has no namespaces")
+                .with_help("select a cluster with --on ADDRESS, or remove --namespace"))
+        }
     }
 }
 
@@ -309,6 +337,7 @@ impl Command {
             }
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
             Pool(_) => CommandScope::Either,
+            Namespace(_) => CommandScope::None,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)

@@ -17,8 +17,8 @@ pub struct PauseArguments {
 pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {
     let run = session.resolve_run("pause", &arguments.run)?;
     session.service.pause(&run, new_request_id()?, Some(&user_name().unwrap_or_default()))?;
-    print_line(format!(
+    print_line(session.suggesting(&format!(
         "{run} is paused; running steps will finish. To continue: dagmar resume {run}"
-    ))?;
+    )))?;
     Ok(Exit::Success)
 }

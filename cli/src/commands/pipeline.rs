@@ -111,7 +111,8 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         PipelineAction::Pause { name } => {
             let pipeline = service.pause_pipeline(name, true)?;
             let name = escaped(name);
-            let line = format!("paused {name}; to continue: dagmar pipeline resume {name}");
+            let line = session
+                .suggesting(&format!("paused {name}; to continue: dagmar pipeline resume {name}"));
             (render::summary_json(&pipeline), vec![line])
         }
         PipelineAction::Resume { name } => {

@@ -29,7 +29,7 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     let Command::Run(RunArguments { file: Some(file), parameters, .. }) = command? else {
         return None;
     };
-    let session = Session::new(color).ok()?;
+    let session = Session::new(color, None).ok()?;
     let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
     is_pipeline.then(|| {
         let printed = print(&session, &file, parameters);

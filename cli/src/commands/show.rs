@@ -201,5 +201,5 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.push(String::new());
         lines.extend(next);
     }
-    Ok(lines)
+    Ok(lines.iter().map(|line| session.suggesting(line)).collect())
 }

@@ -67,9 +67,9 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
                 "" => target.run.to_string(),
                 path => format!("{}/{}", target.run, step_name(path)),
             };
-            writeln!(out, "{subject}  {}", escaped(&reason.message))?;
+            writeln!(out, "{subject}  {}", session.suggesting(&escaped(&reason.message)))?;
             for detail in reason.details.iter().chain(&shown_files(&target.run, reason)) {
-                writeln!(out, "  {}", escaped(detail))?;
+                writeln!(out, "  {}", session.suggesting(&escaped(detail)))?;
             }
         }
         if state == RunState::Interrupted {

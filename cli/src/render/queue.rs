@@ -11,9 +11,13 @@ use super::text::escaped;
 pub fn table(groups: &[v1::QueuedSteps], screen: &Screen) -> Vec<String> {
     let mut table = Table::new(&["STEPS", "REQUIREMENTS", "WORKERS"], &["WORKERS"]);
     for group in groups {
+        let mut requirements = format_requirements(group.cpu_millis, &group.into());
+        if !group.namespace.is_empty() {
+            requirements += &format!(" in namespace {}", group.namespace);
+        }
         table.row(vec![
             Cell::plain(&group.step_count.to_string()),
-            Cell::plain(&escaped(&format_requirements(group.cpu_millis, &group.into()))),
+            Cell::plain(&escaped(&requirements)),
             Cell::plain(&workers(group)),
         ]);
     }
@@ -43,7 +47,7 @@ pub fn json(group: &v1::QueuedSteps) -> Json {
     let resources =
         group.resources.iter().map(|entry| (entry.name.clone(), Json::from(entry.amount)));
     let labels = group.labels.iter().map(|entry| (entry.key.clone(), Json::from(&*entry.value)));
-    json!({
+    let mut json = json!({
         "steps": group.step_count,
         "cpus": f64::from(group.cpu_millis) / 1_000.0,
         "resources": resources.collect::<Json>(),
@@ -57,7 +61,11 @@ pub fn json(group: &v1::QueuedSteps) -> Json {
             "disconnected": group.disconnected_worker_count,
             "unhealthy": group.unhealthy_worker_count,
         },
-    })
+    });
+    if !group.namespace.is_empty() {
+        json["namespace"] = json!(group.namespace);
+    }
+    json
 }
 
 #[cfg(test)]

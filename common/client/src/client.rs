@@ -4,6 +4,7 @@ mod access;
 mod blobs;
 mod cluster;
 mod follow;
+mod namespaces;
 mod pipelines;
 mod pools;
 mod run_log;
@@ -25,6 +26,7 @@ use dagmar_api::{
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
@@ -78,6 +80,7 @@ pub struct Client {
     /// Replaced if its coordinator is cut off from the others.
     connection: Arc<Mutex<Connection>>,
     target: CallTarget,
+    namespace: Namespace,
     notices: Notices,
 }
 
@@ -139,6 +142,7 @@ impl Client {
             runtime: Arc::new(OwnedRuntime(Some(runtime))),
             connection,
             target,
+            namespace: Namespace::DEFAULT,
             notices: Notices::default(),
         }
     }
@@ -153,7 +157,17 @@ impl Client {
 
     /// The connection for calls that this client has no method for.
     pub fn connection(&self) -> Connection {
-        self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        connection.in_namespace(&self.namespace)
+    }
+
+    /// Makes all calls in this namespace.
+    pub fn in_namespace(self, namespace: Namespace) -> Self {
+        Client { namespace, ..self }
+    }
+
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
     }
 
     /// Reconnects this client and its clones to the leader. On failure, keeps the old connection.

@@ -1,7 +1,8 @@
 //! The clusters that this user has saved, by the names that `--on` takes.
 //!
 //! A context is one private file: `NAME.pem` with a certificate, or `NAME.token` with an API token.
-//! The first line of either has the cluster's addresses.
+//! The first line of either has the cluster's addresses. `NAME.namespace` has the namespace that
+//! the context selects, unless that is `default`.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt;
@@ -9,8 +10,10 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::{Role, is_name};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 
+use crate::Client;
 use crate::connection::{
     ADDRESS_PREFIX, AddressList, ApiToken, Credentials, LocalToken, MemberCertificate, Scheme,
     no_api_token_error, write_private_file,
@@ -18,6 +21,7 @@ use crate::connection::{
 
 const CERTIFICATE_EXTENSION: &str = "pem";
 const TOKEN_EXTENSION: &str = "token";
+const NAMESPACE_EXTENSION: &str = "namespace";
 
 /// A saved cluster.
 pub struct SavedContext {
@@ -95,15 +99,69 @@ pub fn save_token(name: &str, addresses: &AddressList, token: &ApiToken) -> Resu
     remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
 }
 
+/// The namespace for the cluster that `target` names: `DAGMAR_NAMESPACE`, or else the context's.
+pub fn selected_namespace(target: &str) -> Result<Namespace, Error> {
+    match std::env::var("DAGMAR_NAMESPACE").ok().filter(|name| !name.is_empty()) {
+        Some(name) => {
+            Namespace::parse(&name).map_err(|it| it.with_detail("set by DAGMAR_NAMESPACE"))
+        }
+        None if is_name(target) => saved_namespace(target),
+        None => Ok(Namespace::DEFAULT),
+    }
+}
+
+/// The namespace that a context selects.
+pub fn saved_namespace(name: &str) -> Result<Namespace, Error> {
+    let path = file(&directory()?, name, NAMESPACE_EXTENSION);
+    if !path.exists() {
+        return Ok(Namespace::DEFAULT);
+    }
+    let text = std::fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
+    Namespace::parse(text.trim()).map_err(|it| it.with_detail(format!("in {}", path.display())))
+}
+
+/// Makes a context select `requested`, or else the first namespace in which its user has a role.
+pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namespace, Error> {
+    let directory = prepare_directory(name)?;
+    read(&directory, name)?.ok_or_else(|| not_found_error(name))?;
+    let (addresses, credentials) = find(name, None)?;
+    let visible = Client::connect(&addresses, &credentials)?.namespaces()?;
+    let namespace = match requested {
+        None => Namespace::from_field(visible.first().map_or("", |first| &first.name))?,
+        Some(namespace) if visible.iter().any(|it| it.name == namespace.as_str()) => {
+            namespace.clone()
+        }
+        Some(namespace) => {
+            let message =
+                format!("namespace {namespace} does not exist, or you have no role in it");
+            return Err(Error::new(Code::Forbidden, message)
+                .with_help(format!("dagmar namespace ls --on {name}"))
+                .with_help(format!("dagmar context set {name} --namespace NAME")));
+        }
+    };
+    let path = file(&directory, name, NAMESPACE_EXTENSION);
+    if namespace.is_default() {
+        remove_file(&path)?;
+    } else {
+        write_private_file(&path, namespace.as_str())?;
+    }
+    Ok(namespace)
+}
+
 /// Removes a context with its credentials.
 pub fn remove(name: &str) -> Result<(), Error> {
     let directory = prepare_directory(name)?;
+    remove_file(&file(&directory, name, NAMESPACE_EXTENSION))?;
     let had_certificate = remove_file(&file(&directory, name, CERTIFICATE_EXTENSION))?;
     if remove_file(&file(&directory, name, TOKEN_EXTENSION))? || had_certificate {
         return Ok(());
     }
-    Err(Error::new(Code::NotFound, format!("context \"{name}\" not found"))
-        .with_help("dagmar context ls"))
+    Err(not_found_error(name))
+}
+
+fn not_found_error(name: &str) -> Error {
+    Error::new(Code::NotFound, format!("context \"{name}\" not found"))
+        .with_help("dagmar context ls")
 }
 
 /// All contexts, sorted by name.

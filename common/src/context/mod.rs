@@ -6,6 +6,7 @@
 mod scalars;
 mod trigger;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bincode::de::Decoder;
@@ -151,6 +152,12 @@ impl RunContext {
     pub fn definition_files(&self) -> impl Iterator<Item = &String> {
         let main = Some(&self.pipeline_file).filter(|file| !file.ends_with(".py"));
         self.nested_files.keys().chain(main)
+    }
+
+    /// The names of everybody who has caused this generation of the run, or an earlier one.
+    pub fn initiators(&self) -> BTreeSet<String> {
+        let submitter = self.submitter.iter().map(|submitter| &submitter.name);
+        submitter.chain(&self.other_initiators).cloned().collect()
     }
 
     /// Whether the run only simulates its steps.

@@ -68,7 +68,7 @@ pub use task::{
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
     TaskEnvironment, ValueConversion, ValueDefaults,
 };
-pub use wait::{InvalidTime, PollPolicy, Wait, decode_waits};
+pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};
 
 use crate::ids::{CompositeNo, SectionNo, TaskNo, WaitNo};
 

@@ -10,6 +10,7 @@ use super::{Graph, StepArgument, is_pipeline_name};
 use crate::artifact::PathPattern;
 use crate::error::sanitize;
 use crate::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
+use crate::member::Role;
 use crate::template::Template;
 use crate::time::{Span, WallTime};
 
@@ -22,6 +23,7 @@ pub enum Wait {
         /// [`Template`]s of the patterns of the artifacts that the user should look at.
         show: Vec<String>,
         timeout: Option<Span>,
+        approvers: Approvers,
     },
     Duration(Span),
     /// A [`Template`] that gives a time in RFC 3339.
@@ -31,6 +33,26 @@ pub enum Wait {
         pipeline: String,
         arguments: Vec<StepArgument>,
     },
+}
+
+/// Who may decide an approval on a cluster. By default, every submitter of the namespace may.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Approvers {
+    /// The lowest role that may decide.
+    pub role: Option<Role>,
+    /// Nobody who has submitted, started or retried the run may approve.
+    pub second_person: bool,
+}
+
+impl Approvers {
+    /// Reads the name of a role that an approval can require.
+    pub fn parse_role(text: &str) -> Option<Role> {
+        Role::parse(text).filter(|role| matches!(role, Role::Operator | Role::Admin))
+    }
+
+    pub fn is_restricted(self) -> bool {
+        self != Approvers::default()
+    }
 }
 
 /// Makes a task run repeatedly until it succeeds.
@@ -64,9 +86,14 @@ impl Wait {
     /// The keys of the step other than `with` and `show`, as a pipeline file has them.
     pub fn keys(&self) -> Vec<(&'static str, String)> {
         match self {
-            Wait::Approval { message, timeout, .. } => {
+            Wait::Approval { message, timeout, approvers, .. } => {
                 let timeout = timeout.map(|timeout| ("timeout", timeout.to_exact_text()));
-                std::iter::once(("message", message.clone())).chain(timeout).collect()
+                let role = approvers.role.map(|role| ("role", role.to_string()));
+                let second = approvers.second_person.then(|| ("second_person", true.to_string()));
+                [Some(("message", message.clone())), timeout, role, second]
+                    .into_iter()
+                    .flatten()
+                    .collect()
             }
             Wait::Duration(span) => vec![("for", span.to_exact_text())],
             Wait::Time(time) => vec![("at", time.clone())],
@@ -87,6 +114,14 @@ impl Wait {
         match self {
             Wait::Approval { show, .. } => show,
             _ => &[],
+        }
+    }
+
+    /// Unrestricted unless this is an approval.
+    pub fn approvers(&self) -> Approvers {
+        match self {
+            Wait::Approval { approvers, .. } => *approvers,
+            _ => Approvers::default(),
         }
     }
 
@@ -139,11 +174,15 @@ impl Wait {
     pub(super) fn to_wire(&self) -> wire::WaitStep {
         use wire::wait_step::Event;
         let event = match self {
-            Wait::Approval { message, show, timeout } => Event::Approval(wire::ApprovalWait {
-                message: message.clone(),
-                show: show.clone(),
-                timeout_micros: timeout.map(|timeout| timeout.0),
-            }),
+            Wait::Approval { message, show, timeout, approvers } => {
+                Event::Approval(wire::ApprovalWait {
+                    message: message.clone(),
+                    show: show.clone(),
+                    role: approvers.role.map(|role| role.to_string()).unwrap_or_default(),
+                    second_person: approvers.second_person,
+                    timeout_micros: timeout.map(|timeout| timeout.0),
+                })
+            }
             Wait::Duration(span) => Event::DurationMicros(span.0),
             Wait::Time(time) => Event::Time(time.clone()),
             Wait::Run { pipeline, arguments } => Event::Run(wire::ChildRun {
@@ -157,8 +196,20 @@ impl Wait {
     pub(super) fn from_wire(message: wire::WaitStep) -> Result<Wait, DecodeError> {
         use wire::wait_step::Event;
         Ok(match message.event.ok_or_else(|| malformed("a step waits for an unknown event"))? {
-            Event::Approval(wire::ApprovalWait { message, show, timeout_micros }) => {
-                Wait::Approval { message, show, timeout: timeout_micros.map(Span) }
+            Event::Approval(wire::ApprovalWait {
+                message,
+                show,
+                timeout_micros,
+                role,
+                second_person,
+            }) => {
+                let parse = || {
+                    Approvers::parse_role(&role)
+                        .ok_or_else(|| malformed("an approval requires an unknown role"))
+                };
+                let role = (!role.is_empty()).then(parse).transpose()?;
+                let approvers = Approvers { role, second_person };
+                Wait::Approval { message, show, timeout: timeout_micros.map(Span), approvers }
             }
             Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
             Event::Time(time) => Wait::Time(time),
@@ -217,7 +268,12 @@ mod tests {
 
     fn approval(show: &[&str]) -> Wait {
         let show = show.iter().map(|entry| (*entry).to_owned()).collect();
-        Wait::Approval { message: "ok?".to_owned(), show, timeout: None }
+        Wait::Approval {
+            message: "ok?".to_owned(),
+            show,
+            timeout: None,
+            approvers: Approvers::default(),
+        }
     }
 
     #[test]

@@ -36,6 +36,7 @@ impl Submission {
         let mut context = record.context;
         (context.submitter, context.first_submitter, context.deployment) = (None, None, None);
         (context.fresh_directory, context.reproduction) = (None, None);
+        context.other_initiators.clear();
         context.clear_snapshot_overrides();
         // They concern the attempts of the recorded run.
         context.code_identities.retain(|identity| !identity.is_change);

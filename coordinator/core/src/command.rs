@@ -8,13 +8,14 @@ use dagmar_common::ids::{
     Session, Term, WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSet};
 use dagmar_common::record::{ApprovalDecision, RunStatus};
 use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::Enforcement;
 
 use crate::deployment::PipelineChange;
+use crate::namespaces::NamespaceChange;
 use crate::ruleset::Ruleset;
 
 /// One entry of the log: all commands that arrived while the previous entry was being written.
@@ -144,6 +145,10 @@ pub enum Command {
     },
     /// The command that [`TEST_LEVEL`] adds. It does nothing.
     TestOnly,
+    Namespace {
+        namespace: Namespace,
+        change: NamespaceChange,
+    },
 }
 
 /// The result of a node's decision request.
@@ -315,6 +320,7 @@ impl Command {
                     let text_size = hello.name.len() + hello.binary_version.len() + reason;
                     text_size + labels + resources + fences_size(hello.held.len())
                 }
+                Command::Namespace { .. } => DESCRIPTION_BYTES_MAX,
                 Command::WorkerReady { reacquire, .. } => fences_size(reacquire.len()),
                 Command::WorkerLost { started, unsent, .. } => {
                     fences_size(started.len() + unsent.len())

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 
 use crate::deployment::PipelineRefusal;
+use crate::namespaces::NamespaceRefusal;
 
 /// The replies and effects of one entry. Its buffers are reused from entry to entry.
 #[derive(Debug, Default)]
@@ -90,6 +92,10 @@ pub enum Refusal {
     /// Some replica has an older version, which does not know the command.
     UnsupportedByReplicas,
     Pipeline(PipelineRefusal),
+    Namespace {
+        namespace: Namespace,
+        reason: NamespaceRefusal,
+    },
     /// The [`HistoryLookup`](crate::command::HistoryLookup) of a submission is too old to show that
     /// its id is free.
     StaleHistory,

@@ -44,6 +44,7 @@ use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
+use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::overview::OverviewGrpc;
 use crate::grpc::pipelines::PipelineGrpc;
 use crate::grpc::pools::PoolGrpc;
@@ -232,6 +233,7 @@ fn run_daemon(
         .add_service(OverviewGrpc::server(backend, Some(pipelines.clone())))
         .add_service(PipelineGrpc::server(pipelines))
         .add_service(WorkerGrpc::server(leases, output))
+        .add_service(NamespaceGrpc::server(live.clone()))
         .add_service(PoolGrpc::server(Arc::new(live.clone())))
         .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())

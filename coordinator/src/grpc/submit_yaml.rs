@@ -38,6 +38,7 @@ fn compile_with(
     let mut context = submitted_context(&request.context)?;
     (context.submitter, context.first_submitter, context.deployment) =
         (Some(submitter), None, None);
+    context.other_initiators.clear();
     if request.run_id.is_empty() {
         // The same for every retry of the request.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{LIFETIME, Placement};
+use dagmar_common::graph::{LIFETIME, Placement, SecretLocation};
 use dagmar_common::ids::WorkerId;
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -15,6 +16,7 @@ use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAd
 use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
+use crate::auth::caller::Caller;
 use crate::auth::revocations::Revocations;
 use crate::live_runs::LiveRuns;
 
@@ -54,10 +56,11 @@ impl WorkerAdminGrpc {
 }
 
 impl LiveRuns {
-    pub(crate) fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_workers(|state: &State, now| {
+    /// The workers that serve a namespace of the caller.
+    pub(crate) fn workers(&self, caller: Caller) -> Result<Vec<v1::WorkerSummary>, Error> {
+        self.read_workers(move |state: &State, now| {
             let members = state.workers().filter(|worker| !worker.is_removed);
-            members.map(|worker| summary(&worker, now)).collect()
+            members.filter_map(|worker| summary_for(&caller, state, &worker, now)).collect()
         })
     }
 }
@@ -66,9 +69,10 @@ impl LiveRuns {
 impl WorkerAdminService for WorkerAdminGrpc {
     async fn list_workers(
         &self,
-        _request: Request<v1::ListWorkersRequest>,
+        request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
-        let workers = blocking(&self.live, LiveRuns::workers).await?;
+        let caller = Caller::of(request.extensions());
+        let workers = blocking(&self.live, |live| live.workers(caller)).await?;
         Ok(Response::new(v1::ListWorkersResponse { workers }))
     }
 
@@ -76,9 +80,11 @@ impl WorkerAdminService for WorkerAdminGrpc {
         &self,
         request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
+        let caller = Caller::of(request.extensions());
         let v1::GetQueueRequest { group_by_time_limit } = request.into_inner();
         let list = move |state: &State, _| {
-            state.demand_by(group_by_time_limit).into_iter().map(queued_steps).collect()
+            let demand = state.demand_by(group_by_time_limit).into_iter();
+            demand.filter(|it| caller.role_in(&it.namespace).is_some()).map(queued_steps).collect()
         };
         let groups = blocking(&self.live, move |live| live.read_workers(list)).await?;
         Ok(Response::new(v1::GetQueueResponse { groups }))
@@ -117,6 +123,7 @@ fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
     let Placement { amounts, requires, .. } = demand.placement;
     let amounts = amounts.into_iter().map(|(name, amount)| v1::ResourceAmount { name, amount });
     v1::QueuedSteps {
+        namespace: demand.namespace.to_field(),
         step_count: demand.steps,
         cpu_millis: demand.cpu_millis,
         resources: amounts.collect(),
@@ -129,6 +136,30 @@ fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
         disconnected_worker_count: demand.workers.disconnected,
         unhealthy_worker_count: demand.workers.unhealthy,
     }
+}
+
+/// What a caller may know of a worker; None if it serves only other namespaces.
+fn summary_for(
+    caller: &Caller,
+    state: &State,
+    worker: &WorkerView<'_>,
+    now: LogTime,
+) -> Option<v1::WorkerSummary> {
+    let mut summary = summary(worker, now);
+    if caller.cluster_role().is_some() {
+        return Some(summary);
+    }
+    let served = state.namespaces().names().filter(|it| worker.namespaces.contains(it));
+    let visible: Vec<_> = served.filter(|it| caller.role_in(it).is_some()).collect();
+    if *worker.namespaces != NamespaceSet::All {
+        summary.namespaces = visible.iter().map(ToString::to_string).collect();
+    }
+    // `why` tells a namespace which workers lack its own secrets.
+    summary.labels.retain(|label| SecretLocation::from_label(&label.key).is_none());
+    if let Some(reason) = &mut summary.unhealthy_reason {
+        *reason = state.redact_fault(worker.namespaces, reason).to_owned();
+    }
+    (!visible.is_empty()).then_some(summary)
 }
 
 fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
@@ -168,6 +199,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         labels: (worker.labels.iter().cloned())
             .map(|(key, value)| v1::Label { key, value })
             .collect(),
+        namespaces: worker.namespaces.to_field(),
         lease_count: worker.leases,
         remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
         binary_version: worker.binary_version.to_owned(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
-use dagmar_common::graph::SecretLocation;
+use dagmar_common::graph::{GPUS, MEMORY, SecretLocation};
 use dagmar_common::pool::{self, PoolId, PoolOccupancy};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::display::{
@@ -12,7 +12,7 @@ use dagmar_common::record::display::{
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
-use dagmar_coordinator_core::query::{UnschedulableReason, WaitReason};
+use dagmar_coordinator_core::query::{QuotaResource, QuotaUsage, UnschedulableReason, WaitReason};
 
 /// Whether the run is live or interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,14 @@ pub fn render_reasons(
         match reason {
             WaitReason::NoSuchStep => None,
             // While the run is paused, neither workers nor queues are what blocks a ready step.
-            WaitReason::BehindSteps { .. } | WaitReason::BehindRuns { .. } if is_paused => None,
-            WaitReason::Unschedulable { .. } if is_paused => {
+            WaitReason::BehindSteps { .. }
+            | WaitReason::BehindRuns { .. }
+            | WaitReason::FairShare { .. }
+                if is_paused =>
+            {
+                None
+            }
+            WaitReason::Unschedulable { .. } | WaitReason::Quota(_) if is_paused => {
                 Some(Explanation::new(path, "ready, waiting for the run to be resumed"))
             }
             reason => Some(render_reason(path, reason, now, liveness, holders)),
@@ -82,6 +88,10 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
                  worker"
             )
         }
+        WaitReason::Quota(quota) => format!(
+            "{step} {}; the step will wait until the quota is raised",
+            quota_message(&quota)
+        ),
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
     };
     steps.into_iter().map(|(step, reason)| line((format_step_path(&step), reason))).collect()
@@ -109,6 +119,44 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
     } else if others > 0 {
         let lost = format_count(others, "lost attempt");
         details.push(format!("held by {lost} that may still be running"));
+    }
+    details
+}
+
+fn format_quota_amount(resource: QuotaResource, amount: u64) -> String {
+    match resource {
+        QuotaResource::Cpus => format_cpus(amount),
+        QuotaResource::Gpus => format_amount(GPUS, amount),
+        QuotaResource::Memory => format_amount(MEMORY, amount),
+    }
+}
+
+fn quota_message(quota: &QuotaUsage) -> String {
+    let [needed, limit] =
+        [quota.needed, quota.limit].map(|it| format_quota_amount(quota.resource, it));
+    let namespace = &quota.namespace;
+    if quota.is_too_small() {
+        format!("needs {needed}, but namespace {namespace} has a quota of {limit}")
+    } else {
+        format!("waiting for the quota of namespace {namespace}: {limit}")
+    }
+}
+
+fn quota_details(quota: &QuotaUsage) -> Vec<String> {
+    if quota.is_too_small() {
+        let flag = match quota.resource {
+            QuotaResource::Cpus => "--cpus N",
+            QuotaResource::Gpus => "--gpus N",
+            QuotaResource::Memory => "--memory SIZE",
+        };
+        let command = format!("dagmar namespace set {} {flag}", quota.namespace);
+        return vec![format!("request less in a new run, or ask an admin for: {command}")];
+    }
+    let [used, needed, reserved] = [quota.used, quota.needed, quota.reserved]
+        .map(|it| format_quota_amount(quota.resource, it));
+    let mut details = vec![format!("{used} in use, and the step needs {needed}")];
+    if quota.reserved > 0 {
+        details.push(format!("{reserved} reserved for a step that has waited longer"));
     }
     details
 }
@@ -174,7 +222,8 @@ fn render_reason(
                 display::format_bytes(*bytes)
             )]
         }
-        WaitReason::MaxRuns { active, ahead, .. } => {
+        WaitReason::Quota(quota) => quota_details(quota),
+        WaitReason::MaxRuns { active, ahead, .. } | WaitReason::RunQuota { active, ahead, .. } => {
             let runs = format_count(*ahead as u64, "queued run");
             let ahead = (*ahead > 0).then(|| format!("{runs} will start first"));
             active.iter().map(|run| format!("{run} is active")).chain(ahead).collect()
@@ -233,6 +282,16 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         }
         WaitReason::MaxRuns { pipeline, limit, .. } => {
             format!("the run is queued: {pipeline} has reached `max_runs: {limit}`")
+        }
+        WaitReason::RunQuota { namespace, limit, .. } => {
+            let runs = format_count(limit, "run");
+            format!("the run is queued: namespace {namespace} has reached its quota of {runs}")
+        }
+        WaitReason::Quota(quota) => quota_message(&quota),
+        WaitReason::FairShare { namespace, weight } => {
+            format!(
+                "free slots are divided by fair share; namespace {namespace} has weight {weight}"
+            )
         }
         WaitReason::RunStopping { reason } => format!("the run is stopping: {reason}"),
         WaitReason::Ended { status } => {

@@ -12,7 +12,7 @@ use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
-use dagmar_coordinator_core::query::{QueueClock, StateTotals, WorkerDemand};
+use dagmar_coordinator_core::query::{NamespaceStatus, QueueClock, StateTotals, WorkerDemand};
 use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
 use dagmar_runs::overview::DeployedPipelines as _;
@@ -33,6 +33,7 @@ const PIPELINE_SERIES_MAX: usize = 20_000;
 struct StateSummary {
     totals: StateTotals,
     demand: Vec<WorkerDemand>,
+    namespaces: Vec<NamespaceStatus>,
     cluster: ClusterFacts,
     waiting_since: Option<WallTime>,
     pending_notifications: usize,
@@ -48,6 +49,7 @@ impl StateSummary {
         StateSummary {
             totals: state.totals(),
             demand: state.demand(),
+            namespaces: state.namespace_statuses(),
             cluster: ClusterFacts::read(state, quarantine),
             waiting_since: queue.waiting_since(state),
             pending_notifications: state.alerts().pending_count(),
@@ -77,6 +79,7 @@ impl Monitor {
         let Some(summary) = self.summarize(is_leader) else { return };
         totals(out, &summary);
         queue(out, &summary.demand);
+        namespaces(out, &summary.namespaces);
         let now = clock::wall();
         out.set(
             "dagmar_queue_oldest_age_seconds",
@@ -169,6 +172,7 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
         let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
         out.sample(
             &[
+                ("dagmar_namespace", &kind.namespace.to_field()),
                 ("cpus", &(f64::from(kind.cpu_millis) / 1_000.0).to_string()),
                 ("memory", &amount(MEMORY)),
                 ("gpus", &amount(GPUS)),
@@ -177,6 +181,39 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
             ],
             kind.steps as f64,
         );
+    }
+}
+
+/// The label is not called `namespace`, which Prometheus sets for targets in Kubernetes.
+fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
+    const RESOURCES: [(&str, f64); 4] =
+        [("cpus", 1_000.0), ("gpus", 1.0), ("memory", 1.0), ("runs", 1.0)];
+    let mut by_resource = |name, help, amounts: fn(&NamespaceStatus) -> [Option<u64>; 4]| {
+        out.declare(name, help);
+        for status in all {
+            for ((resource, unit), amount) in RESOURCES.into_iter().zip(amounts(status)) {
+                let Some(amount) = amount else { continue };
+                let labels =
+                    [("dagmar_namespace", status.namespace.as_str()), ("resource", resource)];
+                out.sample(&labels, amount as f64 / unit);
+            }
+        }
+    };
+    by_resource("dagmar_namespace_usage", "What each namespace uses, by resource", |it| {
+        [it.used.cpu_millis, it.used.gpus, it.used.memory, it.runs].map(Some)
+    });
+    by_resource("dagmar_namespace_quota", "What each namespace may use, by resource", |it| {
+        let quota = it.settings.quota;
+        [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
+    });
+    out.declare("dagmar_namespace_waiting", "Number of queued runs and ready steps, by namespace");
+    for status in all {
+        for (kind, count) in [("runs", status.queued_runs), ("steps", status.waiting_steps)] {
+            out.sample(
+                &[("dagmar_namespace", status.namespace.as_str()), ("kind", kind)],
+                count as f64,
+            );
+        }
     }
 }
 

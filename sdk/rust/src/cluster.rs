@@ -22,11 +22,17 @@ pub struct Cluster {
 
 impl Cluster {
     /// Connects to a cluster. `target` is a context name, addresses or an `https://` URL, as for
-    /// `dagmar --on`.
+    /// `dagmar --on`. Runs go to the namespace in `DAGMAR_NAMESPACE`, or else to the context's.
     pub fn connect(target: &str) -> Result<Cluster, Error> {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;
-        Ok(Cluster { client: Client::connect(&addresses, &credentials)?.with_notices(stderr()) })
+        let client = Client::connect(&addresses, &credentials)?.with_notices(stderr());
+        Ok(Cluster { client: client.in_namespace(contexts::selected_namespace(target)?) })
+    }
+
+    /// Selects the namespace of runs, like `dagmar --namespace`.
+    pub fn namespace(self, name: &str) -> Result<Cluster, Error> {
+        Ok(Cluster { client: self.client.in_namespace(name.parse()?) })
     }
 
     /// Waits for the end of a run, and reports the steps that fail.

@@ -10,6 +10,11 @@ pub const VARIABLES: &[(&str, &str)] = &[
          name of a context. `--local` overrides it.",
     ),
     (
+        "DAGMAR_NAMESPACE",
+        "The namespace that commands use on a cluster, like `--namespace`. It overrides the \
+         namespace of the context.",
+    ),
+    (
         "DAGMAR_TOKEN",
         "The API token for a cluster at an `https://` URL. It overrides `DAGMAR_TOKEN_FILE`.",
     ),

@@ -2,6 +2,7 @@
 
 use std::task::{Context, Poll};
 
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_proto::convert::to_status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -18,16 +19,34 @@ pub struct Connection {
     authorization: Option<HeaderValue>,
     /// Set if a proxy may respond in place of a coordinator.
     url: Option<Address>,
+    /// None for `default`.
+    namespace: Option<HeaderValue>,
 }
 
 /// Authorizes the calls over `channel`. A local run's socket needs no token.
 pub fn authorized(channel: Channel, token: Option<LocalToken>) -> Connection {
-    Connection { channel, authorization: token.map(|token| token.as_header()), url: None }
+    Connection {
+        channel,
+        authorization: token.map(|token| token.as_header()),
+        url: None,
+        namespace: None,
+    }
 }
 
 impl Connection {
     pub(super) fn to_url(channel: Channel, url: Address, token: &ApiToken) -> Connection {
-        Connection { channel, authorization: Some(token.as_header()), url: Some(url) }
+        Connection {
+            channel,
+            authorization: Some(token.as_header()),
+            url: Some(url),
+            namespace: None,
+        }
+    }
+
+    /// Makes calls in this namespace, unless they name another one.
+    pub fn in_namespace(self, namespace: &Namespace) -> Connection {
+        let header = || HeaderValue::from_str(namespace.as_str()).expect("names are plain ASCII");
+        Connection { namespace: (!namespace.is_default()).then(header), ..self }
     }
 }
 
@@ -43,6 +62,9 @@ impl Service<Request<Body>> for Connection {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        }
+        if let Some(namespace) = &self.namespace {
+            request.headers_mut().entry(NAMESPACE_HEADER).or_insert_with(|| namespace.clone());
         }
         let (response, url) = (self.channel.call(request), self.url.clone());
         Box::pin(async move {

@@ -1,7 +1,10 @@
 //! Steps that wait: `type: approval`, `type: wait` and `type: run`.
 
-use dagmar_common::graph::{PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name};
+use dagmar_common::graph::{
+    Approvers, PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name,
+};
 use dagmar_common::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
+use dagmar_common::member::Role;
 use dagmar_common::template::Template;
 
 use super::defaults::Defaults;
@@ -20,7 +23,16 @@ pub(super) fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) ->
         message: message.unwrap_or_default().to_owned(),
         show: fields.get("show").map_or_else(Vec::new, |field| read_show(field, report)),
         timeout: fields.get("timeout").and_then(|field| field.duration(report)),
+        approvers: Approvers {
+            role: fields.get("role").and_then(|field| read_role(field, report)),
+            second_person: fields.boolean("second_person", report).unwrap_or(false),
+        },
     }))
+}
+
+fn read_role(field: Field<'_>, report: &mut Report<'_>) -> Option<Role> {
+    let role = Approvers::parse_role(field.text(report)?.value);
+    role.or_else(|| field.reject("`operator` or `admin`", report))
 }
 
 fn read_show(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {

@@ -71,6 +71,7 @@ fn rows_with(
     }];
     if let Some(message) = approval {
         graph.waits = vec![crate::graph::Wait::Approval {
+            approvers: Default::default(),
             message: message.to_owned(),
             show: Vec::new(),
             timeout: None,

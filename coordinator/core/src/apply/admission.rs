@@ -14,6 +14,7 @@ use crate::deployment::{
 use crate::effect::{ApplyOutput, Effect, Refusal, RunEvent};
 use crate::rules::EntryContext;
 use crate::state::run::RunRow;
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 
@@ -127,12 +128,12 @@ impl State {
         if is_queued == Some(true) {
             self.runs.get_mut(slot).awaits_admission = true;
         } else {
-            self.admit(slot, entry);
+            self.admit_within_quota(slot, entry);
         }
     }
 
     /// Lets a run work on its agenda. Its time limit counts from here.
-    fn admit(&mut self, slot: u32, entry: EntryContext) {
+    pub(super) fn admit(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get_mut(slot);
         run.awaits_admission = false;
         if let Some(limit) = run.graph.graph.time_limit.filter(|_| run.is_live()) {
@@ -152,9 +153,11 @@ impl State {
             });
             for run in admitted.unwrap_or_default() {
                 if let Some(slot) = self.runs.slot(run) {
-                    self.admit(slot, entry);
+                    self.admit_within_quota(slot, entry);
                 }
             }
+            let blocking = self.deployments.get(&name).map(|it| self.runs_blocking_children(it));
+            self.admit_counted(blocking.unwrap_or_default(), entry);
         }
         self.deployments.rows.unsettled.clear();
     }
@@ -167,6 +170,7 @@ impl State {
         });
         for run in ended.collect::<Vec<RunNo>>() {
             if let Some(slot) = self.runs.slot(run) {
+                self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
                 self.release_from_pipeline(slot);
                 self.report_to_parent(slot, entry, out);
             }

@@ -9,7 +9,7 @@ use crate::rules::EntryContext;
 use crate::state::{RunLocation, State};
 
 /// The link of a run to the step that waits for it. Nothing waits for the retry of a child.
-fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
+pub(super) fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
     context.deployment.as_ref()?.parent.as_ref().filter(|_| generation == 0)
 }
 

@@ -103,7 +103,9 @@ impl State {
         let (node, queues, known_tasks) = (run.locate(row), run.queues.clone(), run.queue_of.len());
         self.runs.change_graph(slot, |graph| graph.extend(node, source, section, &self.ruleset))?;
         let graph = self.runs.get(slot).graph.clone();
-        let (queues, queue_of) = self.build_queues(&graph.tasks[known_tasks..], queues, entry);
+        let namespace = self.runs.get(slot).namespace.clone();
+        let (queues, queue_of) =
+            self.build_queues(&namespace, &graph.tasks[known_tasks..], queues, entry);
         let run = self.runs.get_mut(slot);
         (run.queues, run.queue_of) = (queues, [&*run.queue_of, &*queue_of].concat().into());
         Ok(NodeDecision::True)

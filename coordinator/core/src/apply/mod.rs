@@ -4,10 +4,12 @@ mod admission;
 mod alerts;
 mod children;
 mod decisions;
+mod namespaces;
 mod outcomes;
 mod pipelines;
 mod restore;
 mod retry_step;
+mod run_quota;
 mod runs;
 mod submit;
 mod worker_loss;
@@ -62,6 +64,7 @@ impl State {
         self.after_runs_ended(entry, out);
         self.raise_alerts(entry, out);
         self.settle_pipelines(entry);
+        self.admit_up_to_quotas(entry);
         // 6. Schedule, once.
         self.schedule(entry, out);
     }
@@ -102,6 +105,7 @@ impl State {
                 *units += reacquire.len() as u32;
                 self.on_worker_ready(entry, (worker, incarnation), session, &reacquire, out)
             }
+            Command::Namespace { namespace, change } => self.on_namespace_change(namespace, change),
             Command::WorkerSuspended { worker, session } => {
                 self.on_worker_suspended(entry, worker, session)
             }

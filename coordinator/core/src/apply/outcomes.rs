@@ -70,7 +70,7 @@ impl State {
     }
 
     /// Prepares the queue for retrying an out-of-memory trial with more memory, up to the largest
-    /// worker's; None if it already had that much.
+    /// worker's and the quota; None if it already had that much.
     fn prepare_memory_increase(
         &mut self,
         entry: EntryContext,
@@ -82,6 +82,8 @@ impl State {
         let workers =
             workers.filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker));
         let largest = workers.map(|worker| amount_of(&worker.resources, MEMORY)).max()?;
+        let largest =
+            largest.min(self.namespaces.quota(&class.namespace).memory.unwrap_or(u64::MAX));
         let memory = requested.saturating_mul(2).max(INITIAL_MEMORY_BYTES).min(largest);
         if memory <= requested {
             return None;
@@ -105,6 +107,6 @@ impl State {
         worker.unlink(&mut self.leases, fence, &self.scheduler.classes);
         self.workers.leases -= 1;
         self.scheduler.candidates.insert(lease.worker);
-        self.scheduler.release_slot(lease.class, fence);
+        self.scheduler.remove_lease(lease.class, fence);
     }
 }

@@ -6,6 +6,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 
@@ -59,6 +60,7 @@ impl State {
                 self.timers.remove(index);
             }
         }
+        self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
         self.release_from_pipeline(slot);
         self.run_queue.retain(|other| *other != slot);
         self.remove_from_classes(slot);

@@ -7,6 +7,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
 use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::EntryContext;
 use crate::state::run::{AgendaItem, StopReason};
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::{RunLocation, State};
 
 impl State {
@@ -76,6 +77,9 @@ impl State {
         let run = self.runs.get_mut(slot);
         // A queued run needs its agenda to end.
         (run.stop, run.awaits_admission) = (Some(stop), false);
+        if run.quota_status == RunQuotaStatus::Queued {
+            self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
+        }
         self.sweep(slot);
     }
 

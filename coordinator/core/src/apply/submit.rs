@@ -15,6 +15,7 @@ use crate::rules::EntryContext;
 use crate::state::graph::SharedGraph;
 use crate::state::node::NONE;
 use crate::state::run::{ReadyQueue, RunRow, StoredContext};
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::ChunkError;
 use crate::state::{RunLocation, State};
 use crate::stored;
@@ -115,7 +116,7 @@ impl State {
         let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
-        let queues = self.build_queues(&graph.tasks, Vec::new(), entry);
+        let queues = self.build_queues(&namespace, &graph.tasks, Vec::new(), entry);
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
         run.context = context;
@@ -215,12 +216,13 @@ impl State {
     /// queues.
     pub(super) fn build_queues(
         &mut self,
+        namespace: &Namespace,
         tasks: &[Arc<Task>],
         mut queues: Vec<ReadyQueue>,
         entry: EntryContext,
     ) -> (Vec<ReadyQueue>, Arc<[u32]>) {
         let queue_of = tasks.iter().map(|task| {
-            let class = self.scheduler.intern(task, entry.now);
+            let class = self.scheduler.intern(namespace, task, entry.now);
             let existing = queues.iter().position(|queue| queue.class == class);
             existing.unwrap_or_else(|| {
                 queues.push(ReadyQueue::new(class));
@@ -286,6 +288,7 @@ fn new_run(
         free_frames: Default::default(),
         agenda: Vec::new(),
         awaits_admission: false,
+        quota_status: RunQuotaStatus::Uncounted,
         is_queued: false,
         is_touched: false,
     }

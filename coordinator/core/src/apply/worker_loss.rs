@@ -169,9 +169,11 @@ impl State {
         let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
         let class =
             self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
-        // Another trial may have taken its slot in the pool by now.
-        let has_slot = self.leases.get(fence).is_some_and(|it| self.scheduler.has_slot(it.class));
-        let may_share = class.is_some_and(|class| has_slot && self.is_compatible(row, class));
+        // Another trial may have taken its slot in the pool, or the quota, by now.
+        let has_slot = self.leases.get(fence).is_some_and(|it| self.may_lease(it.class));
+        let may_share = class.is_some_and(|class| {
+            has_slot && row.namespaces.contains(&class.namespace) && self.is_compatible(row, class)
+        });
         let has_cpus =
             row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
@@ -186,7 +188,7 @@ impl State {
         let Some(lease) = self.leases.get_mut(fence) else { return false };
         (lease.is_live, lease.is_recalled) = (true, false);
         let (slot, node, class) = (lease.slot, lease.node, lease.class);
-        self.scheduler.take_slot(class, fence);
+        self.scheduler.add_lease(class, fence);
         let class = &self.scheduler.classes[class as usize];
         self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
         self.workers.leases += 1;

@@ -138,7 +138,7 @@ impl State {
             first_lease: 0,
             last_lease: 0,
             first_prefetched: 0,
-            reserved_for: None,
+            reserved_for: BTreeMap::new(),
             is_draining: false,
             unhealthy_reason: None,
             binary_version: Arc::default(),
@@ -205,7 +205,7 @@ impl State {
         let row = self.workers.get_mut(worker);
         let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
-        if let Some(class) = row.reserved_for.take() {
+        for class in std::mem::take(&mut row.reserved_for).into_values() {
             self.scheduler.classes[class as usize].reserved = None;
         }
     }
@@ -244,7 +244,7 @@ impl State {
         Reply::Done
     }
 
-    fn recall_lease(&mut self, fence: Fence, out: &mut ApplyOutput) {
+    pub(crate) fn recall_lease(&mut self, fence: Fence, out: &mut ApplyOutput) {
         let Some(lease) = self.leases.get_mut(fence) else { return };
         let worker = lease.worker;
         if !std::mem::replace(&mut lease.is_recalled, true) {

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
+use dagmar_common::graph::{ExecutionGuarantees, GPUS, MEMORY, Placement, Resources, amount_of};
 use dagmar_common::ids::{RunNo, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::{LogTime, Span};
 
+use super::quota::Allocation;
 use crate::ruleset::Ruleset;
 use crate::state::worker::WorkerRow;
 
@@ -15,6 +17,7 @@ const MEAN_SCALE: u64 = 16;
 
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulingClass {
+    pub namespace: Namespace,
     pub resources: Resources,
     /// Requirements besides CPUs. Tasks of different priority are in different classes.
     pub placement: Placement,
@@ -45,8 +48,14 @@ pub(crate) struct WaitingRun {
 }
 
 impl SchedulingClass {
-    pub fn new(resources: Resources, guarantees: ExecutionGuarantees, now: LogTime) -> Self {
+    pub fn new(
+        namespace: Namespace,
+        resources: Resources,
+        guarantees: ExecutionGuarantees,
+        now: LogTime,
+    ) -> Self {
         SchedulingClass {
+            namespace,
             resources,
             placement: Placement::default(),
             guarantees,
@@ -66,9 +75,20 @@ impl SchedulingClass {
         self.resources.cpu_millis.max(1)
     }
 
+    /// What one trial counts towards the quota and the share of its namespace.
+    pub fn allocation(&self) -> Allocation {
+        let amount = |name| amount_of(&self.placement.amounts, name);
+        Allocation {
+            cpu_millis: self.cpu_millis().into(),
+            gpus: amount(GPUS),
+            memory: amount(MEMORY),
+        }
+    }
+
     /// Whether an idle worker can run a trial of the class.
     pub fn fits(&self, worker: &WorkerRow) -> bool {
-        self.cpu_millis() <= worker.cpu_millis
+        worker.namespaces.contains(&self.namespace)
+            && self.cpu_millis() <= worker.cpu_millis
             && self.placement.fits(&worker.resources, &worker.labels)
     }
 

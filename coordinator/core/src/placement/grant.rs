@@ -1,20 +1,25 @@
-//! Granting leases: the waiting trial with the smallest key goes to the next worker with capacity.
+//! Granting leases: namespaces take turns, and in each turn the namespace's waiting trial with the
+//! smallest key goes to the next worker with capacity.
 
 use std::cmp::Reverse;
 
 use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::NodeStatus;
 
-use super::anti_affinity::ReadyTrial;
-use super::{SchedulingClass, WaitingRun};
+use super::anti_affinity::{AvoidedWorker, ReadyTrial};
+use super::claims::Claim;
+use super::fair_share::{ClusterCapacity, Standing};
+use super::quota::Allocation;
+use super::{SchedulingClass, WaitingClasses, WaitingRun};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
-use crate::state::node::NONE;
 use crate::state::worker::WorkerRow;
 
 /// A class that may still place trials in this entry.
+#[derive(Clone)]
 struct ClassSearch {
     class: u32,
     /// The next worker to examine: among all workers if the class is new, else among candidates.
@@ -23,9 +28,40 @@ struct ClassSearch {
     remaining: u32,
     /// The second pass, which grants prefetched leases.
     is_prefetch: bool,
-    head: Option<(WaitingRun, u64)>,
-    /// Lower ones come first.
-    rank: Reverse<i32>,
+}
+
+/// A namespace that may still place trials in this entry.
+struct Contender<'a> {
+    namespace: &'a Namespace,
+    classes: &'a [u32],
+    open: Vec<ClassSearch>,
+    /// Each namespace has its own limit of (class, worker) pairs, which no other can use up.
+    pairs: u32,
+    standing: Standing,
+    /// Its oldest reservation. That class goes first, and claims its worker if it does not fit.
+    overdue: Option<Claim>,
+    /// The CPUs of that claim. They count towards the share, so the namespace gives up other slots
+    /// for them, and stays entitled to the worker while it drains.
+    claimed: Allocation,
+}
+
+/// The scheduling of one entry.
+struct Round<'a> {
+    entry: EntryContext,
+    waiting: &'a WaitingClasses,
+    /// None while only one namespace is active, which then needs no shares and no claims.
+    shared: Option<ClusterCapacity>,
+    grants: u32,
+    avoided: Vec<AvoidedWorker>,
+    /// Whether classes were left for the next entry.
+    has_deferred: bool,
+}
+
+/// What a namespace has done with its turn.
+enum TurnResult {
+    Granted,
+    Claimed,
+    Finished,
 }
 
 impl State {
@@ -34,54 +70,170 @@ impl State {
         self.requeue_touched(entry);
         self.scheduler.expire_slots(entry.now);
         self.scheduler.is_unfinished = false;
-        let mut open = self.open_classes();
-        let (mut pairs, mut grants, mut avoided) = (0, 0, Vec::new());
-        while let Some(index) = self.next_class(&mut open) {
-            if pairs >= self.ruleset.schedule_pairs || grants >= self.ruleset.grants {
-                self.scheduler.is_unfinished = true;
-                break;
-            }
-            let is_only_class = open.len() == 1;
-            let search = &mut open[index];
-            let candidate = self
-                .capacity_at(search.class, search.worker, search.is_prefetch)
-                .and_then(|capacity| {
-                    let trial = self.next_trial(search.class, search.worker);
-                    Some((trial.map_err(|worker| avoided.push(worker)).ok()?, capacity))
-                });
-            match candidate {
-                Some((trial, (capacity, is_charged))) => {
-                    let local_worker = if is_charged {
-                        self.best_by_resident(trial, search.class)
-                            .or_else(|| self.best_by_locality(trial, search.class))
-                    } else {
-                        None
-                    };
-                    let capacity =
-                        local_worker.map_or(capacity.min(self.ruleset.grants - grants), |_| 1);
-                    let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);
-                    grants +=
-                        self.grant_run((search.class, trial), target, is_only_class, entry, out);
-                }
-                None => {
-                    pairs += 1;
-                    if !self.next_worker(search) {
-                        let class = open.swap_remove(index).class;
-                        self.scheduler.classes[class as usize].needs_full_scan = false;
-                    }
-                }
-            }
-        }
-        if self.scheduler.is_unfinished {
-            for search in &open {
-                self.scheduler.classes[search.class as usize].cursor = search.worker;
-            }
-        } else {
+        let waiting = &self.scheduler.waiting_classes();
+        self.scheduler.update_accounts(waiting, entry.now);
+        let shared = (self.scheduler.accounts.len() > 1).then(|| self.cluster_capacity());
+        let previous_claims = std::mem::take(&mut self.scheduler.claims);
+        let mut round =
+            Round { entry, waiting, shared, grants: 0, avoided: Vec::new(), has_deferred: false };
+        self.take_turns(&mut round, out);
+        if !self.scheduler.is_unfinished {
             self.scheduler.candidates.clear();
         }
-        self.requeue_avoided(&avoided);
+        self.scheduler.is_unfinished |= round.has_deferred;
+        self.release_claims(&previous_claims);
+        self.requeue_avoided(&round.avoided);
         self.reserve(entry);
+        for (namespace, classes) in waiting {
+            self.reserve_quota(namespace, classes, entry.now);
+        }
+        if let Some(capacity) = shared {
+            self.set_lead_rates(waiting, capacity);
+            self.recall_contested(waiting, out);
+        }
         self.rebalance(out);
+    }
+
+    fn take_turns(&mut self, round: &mut Round<'_>, out: &mut ApplyOutput) {
+        let contender =
+            |(namespace, classes)| self.contender(namespace, Vec::as_slice(classes), round);
+        let mut contenders: Vec<Contender<'_>> = round.waiting.iter().map(contender).collect();
+        while let Some(index) = match contenders.len() {
+            1 => Some(0),
+            _ => self.scheduler.next_turn(contenders.iter().map(|it| (it.namespace, it.standing))),
+        } {
+            if round.grants >= self.ruleset.grants {
+                self.scheduler.is_unfinished = true;
+                for search in contenders.iter().flat_map(|contender| &contender.open) {
+                    self.scheduler.classes[search.class as usize].cursor = search.worker;
+                }
+                return;
+            }
+            let is_alone = contenders.len() == 1;
+            match self.take_turn(&mut contenders[index], is_alone, round, out) {
+                TurnResult::Granted => {
+                    self.scheduler.rebase_leads(contenders.iter().map(|it| it.namespace))
+                }
+                TurnResult::Claimed => {}
+                TurnResult::Finished => {
+                    let finished = contenders.remove(index);
+                    if !is_alone {
+                        self.claim_worker(finished.classes);
+                    }
+                    continue;
+                }
+            }
+            self.update_standing(&mut contenders[index], round);
+        }
+    }
+
+    fn contender<'a>(
+        &self,
+        namespace: &'a Namespace,
+        classes: &'a [u32],
+        round: &Round<'_>,
+    ) -> Contender<'a> {
+        let mut contender = Contender {
+            namespace,
+            classes,
+            open: classes.iter().filter_map(|class| self.open_search(*class)).collect(),
+            pairs: 0,
+            standing: Standing::default(),
+            overdue: round.shared.and_then(|_| self.oldest_reservation(classes)),
+            claimed: Allocation::default(),
+        };
+        self.update_standing(&mut contender, round);
+        contender
+    }
+
+    fn update_standing(&self, contender: &mut Contender<'_>, round: &Round<'_>) {
+        let Some(capacity) = round.shared else { return };
+        let next = self.startable(contender.classes).min_by_key(|class| self.serving_order(*class));
+        let next = next.map(|class| self.scheduler.classes[class as usize].allocation());
+        contender.standing = self.standing(
+            contender.namespace,
+            contender.claimed,
+            next.unwrap_or_default(),
+            capacity,
+        );
+    }
+
+    /// Searches the classes of a namespace in order, until one gets a lease.
+    fn take_turn(
+        &mut self,
+        contender: &mut Contender<'_>,
+        is_alone: bool,
+        round: &mut Round<'_>,
+        out: &mut ApplyOutput,
+    ) -> TurnResult {
+        let open = &mut contender.open;
+        self.close_searches(open);
+        if let Some(claim) = contender.overdue.take() {
+            let mut search = open.iter().find(|search| search.class == claim.class).cloned();
+            if search
+                .as_mut()
+                .is_some_and(|it| self.place(it, false, &mut contender.pairs, round, out))
+            {
+                return TurnResult::Granted;
+            }
+            self.scheduler.claims.push(claim);
+            contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
+            return TurnResult::Claimed;
+        }
+        open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
+        while let Some(mut search) = open.pop() {
+            let is_only_class = is_alone && open.is_empty();
+            if self.place(&mut search, is_only_class, &mut contender.pairs, round, out) {
+                open.push(search);
+                return TurnResult::Granted;
+            }
+            self.scheduler.classes[search.class as usize].needs_full_scan = false;
+            if contender.pairs >= self.ruleset.schedule_pairs {
+                // The next entry searches only the remaining classes, so all get their turn.
+                for search in open.drain(..) {
+                    self.scheduler.classes[search.class as usize].needs_full_scan = true;
+                    round.has_deferred = true;
+                }
+            }
+        }
+        TurnResult::Finished
+    }
+
+    /// Grants leases at the next worker of the search that has capacity; false if none has.
+    fn place(
+        &mut self,
+        search: &mut ClassSearch,
+        is_only_class: bool,
+        pairs: &mut u32,
+        round: &mut Round<'_>,
+        out: &mut ApplyOutput,
+    ) -> bool {
+        let class = search.class;
+        let (trial, (capacity, is_charged)) = loop {
+            if let Some(capacity) = self.capacity_at(class, search.worker, search.is_prefetch)
+                && (!search.is_prefetch || self.may_prefetch(class, search.worker, round.waiting))
+            {
+                match self.next_trial(class, search.worker) {
+                    Ok(trial) => break (trial, capacity),
+                    Err(worker) => round.avoided.push(worker),
+                }
+            }
+            *pairs += 1;
+            if !self.next_worker(search) {
+                return false;
+            }
+        };
+        let local_worker = if is_charged {
+            self.best_by_resident(trial, class).or_else(|| self.best_by_locality(trial, class))
+        } else {
+            None
+        };
+        let allowed = u32::try_from(self.quota_slots(class, Allocation::default()));
+        let allowed = allowed.unwrap_or(u32::MAX).min(self.ruleset.grants - round.grants);
+        let capacity = local_worker.map_or(capacity.min(allowed), |_| 1);
+        let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);
+        round.grants += self.grant_run((class, trial), target, is_only_class, round.entry, out);
+        true
     }
 
     /// Re-sorts runs whose queues or leases changed within their classes.
@@ -118,56 +270,55 @@ impl State {
         }
     }
 
-    fn open_classes(&self) -> Vec<ClassSearch> {
-        let workers = self.workers.rows.len() as u32;
-        let candidates = &self.scheduler.candidates;
-        let classes = (0..).zip(&self.scheduler.classes);
-        let waiting = classes.filter(|(number, class)| {
-            !class.waiting.is_empty() && self.scheduler.has_slot(*number)
-        });
-        let open = waiting.filter_map(|(number, class)| {
-            let rank = Reverse(class.placement.priority);
-            let (worker, remaining) = if class.needs_full_scan {
-                (WorkerNo(class.cursor.0 % workers.max(1)), workers)
-            } else {
-                (*candidates.first()?, candidates.len() as u32)
-            };
-            let (class, is_prefetch, head) = (number, false, None);
-            (remaining > 0).then_some(ClassSearch {
-                class,
-                worker,
-                remaining,
-                is_prefetch,
-                head,
-                rank,
-            })
-        });
-        open.collect()
+    /// None if the class has examined all workers since they last gained capacity.
+    fn open_search(&self, number: u32) -> Option<ClassSearch> {
+        let (workers, candidates) = (self.workers.rows.len() as u32, &self.scheduler.candidates);
+        let class = &self.scheduler.classes[number as usize];
+        let (worker, remaining) = if class.needs_full_scan {
+            (WorkerNo(class.cursor.0.checked_rem(workers)?), workers)
+        } else {
+            (*candidates.first()?, candidates.len() as u32)
+        };
+        Some(ClassSearch { class: number, worker, remaining, is_prefetch: false })
     }
 
-    /// Picks the open class whose head has the smallest key, and closes classes without waiting
-    /// runs and those whose pool is full.
-    fn next_class(&mut self, open: &mut Vec<ClassSearch>) -> Option<usize> {
-        open.retain_mut(|search| {
-            if !self.scheduler.has_slot(search.class) {
-                return false;
-            }
+    /// Closes classes without waiting runs, and those whose pool or quota is exhausted. The latter
+    /// miss the workers that become free meanwhile.
+    fn close_searches(&mut self, open: &mut Vec<ClassSearch>) {
+        open.retain(|search| {
+            let is_startable = self.is_startable(search.class);
             let class = &mut self.scheduler.classes[search.class as usize];
-            let Some(head) = class.waiting.first() else {
-                class.needs_full_scan = false;
-                return false;
-            };
-            let run = self.runs.get(head.slot);
-            let queue = run.queues.iter().find(|queue| queue.class == search.class);
-            let first = queue.map_or(NONE, |queue| queue.head);
-            search.head = Some((*head, run.nodes.get(first).at));
-            true
+            if !is_startable {
+                class.needs_full_scan = !class.waiting.is_empty();
+            }
+            is_startable
         });
-        let keys = open.iter().enumerate();
-        keys.min_by_key(|(_, search)| {
-            search.head.map(|(head, sequence)| (search.rank, head.leases, head.run, sequence))
-        })
-        .map(|(index, _)| index)
+    }
+
+    /// Whether the class has a ready trial that lacks nothing but a worker.
+    fn is_startable(&self, class: u32) -> bool {
+        !self.scheduler.classes[class as usize].waiting.is_empty() && self.may_lease(class)
+    }
+
+    pub(super) fn startable(&self, classes: &[u32]) -> impl Iterator<Item = u32> {
+        classes.iter().copied().filter(|class| self.is_startable(*class))
+    }
+
+    /// The place of a class among the waiting classes of its namespace; lower ones come first.
+    pub(super) fn serving_order(&self, number: u32) -> impl Ord + use<> {
+        let class = &self.scheduler.classes[number as usize];
+        let head = class.waiting.first().map(|head| {
+            let run = self.runs.get(head.slot);
+            (head.leases, head.run, run.ready_rows(number).next().map(|row| run.nodes.get(row).at))
+        });
+        (Reverse(class.placement.priority), head)
+    }
+
+    /// Whether the worker takes trials of the class once it has capacity.
+    pub(crate) fn is_usable(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
+        worker.is_schedulable(self.leader_epoch)
+            && class.fits(worker)
+            && class.fits_lifetime(worker, self.log_time())
     }
 
     /// The number of trials of the class that a worker can take, and whether they get CPUs.
@@ -177,13 +328,12 @@ impl State {
         worker: WorkerNo,
         is_prefetch: bool,
     ) -> Option<(u32, bool)> {
-        let worker = self.workers.get(worker);
         let class = &self.scheduler.classes[number as usize];
-        if !worker.is_schedulable(self.leader_epoch)
-            || !class.fits(worker)
-            || !class.fits_lifetime(worker, self.log_time())
+        let unclaimed = self.unclaimed_slots(class, worker);
+        let worker = self.workers.get(worker);
+        if !self.is_usable(worker, class)
             || !self.is_compatible(worker, class)
-            || worker.reserved_for.is_some_and(|reserved| reserved != number)
+            || worker.is_reserved_against(number, class)
         {
             return None;
         }
@@ -192,7 +342,7 @@ impl State {
             let prefetched = worker.leases - worker.charged;
             class.prefetch_limit(worker.cpu_millis, &self.ruleset).saturating_sub(prefetched)
         } else if worker.first_prefetched == 0 {
-            u32::try_from(class.free_slots(worker)).unwrap_or(u32::MAX)
+            u32::try_from(class.free_slots(worker).min(unclaimed)).unwrap_or(u32::MAX)
         } else {
             // Leases prefetched earlier get free CPUs first.
             0
@@ -303,7 +453,7 @@ impl State {
                 next: 0,
             },
         );
-        self.scheduler.take_slot(class, fence);
+        self.scheduler.add_lease(class, fence);
         let class = &self.scheduler.classes[class as usize];
         self.workers.get_mut(worker).link(&mut self.leases, fence, class, is_charged);
         self.workers.leases += 1;
@@ -321,22 +471,23 @@ impl State {
                 // A class that waits for its pool needs no worker yet.
                 class.blocked_since = entry.now;
             }
-            if class.waiting.is_empty() || !is_free {
+            if !self.is_startable(number) {
                 self.unreserve(number);
                 continue;
             }
+            let class = &self.scheduler.classes[number as usize];
             if class.reserved.is_some()
                 || entry.now < class.blocked_since + self.ruleset.reserve_after
             {
                 continue;
             }
-            let class = &self.scheduler.classes[number as usize];
             let leader_epoch = self.leader_epoch;
             let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(no, worker)| {
                 // A worker with a limited lifetime might leave before it has capacity.
                 let outlives_trial = worker.terminates_at().is_none()
                     || class.placement.required_lifetime().is_none();
-                let is_free = worker.is_schedulable(leader_epoch) && worker.reserved_for.is_none();
+                let is_free = worker.is_schedulable(leader_epoch)
+                    && !worker.reserved_for.contains_key(&class.namespace);
                 is_free
                     && outlives_trial
                     && class.fits(worker)
@@ -344,23 +495,33 @@ impl State {
             });
             let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
             if let Some((worker, _)) = best {
+                self.workers.get_mut(worker).reserved_for.insert(class.namespace.clone(), number);
                 self.scheduler.classes[number as usize].reserved = Some(worker);
-                self.workers.get_mut(worker).reserved_for = Some(number);
             }
         }
     }
 
-    /// Ends the reservation of the worker, so that its class looks elsewhere.
+    /// The reservation of the one among these classes that has waited longest.
+    fn oldest_reservation(&self, classes: &[u32]) -> Option<Claim> {
+        let row = |class: u32| &self.scheduler.classes[class as usize];
+        self.startable(classes)
+            .filter_map(|class| Some(Claim { class, worker: row(class).reserved? }))
+            .filter(|claim| self.is_claimable(*claim))
+            .min_by_key(|claim| row(claim.class).blocked_since)
+    }
+
+    /// Ends the reservations of the worker, so that their classes look elsewhere.
     pub(crate) fn unreserve_worker(&mut self, worker: WorkerNo) {
-        if let Some(class) = self.workers.get(worker).reserved_for {
+        for class in std::mem::take(&mut self.workers.get_mut(worker).reserved_for).into_values() {
             self.unreserve(class);
         }
     }
 
     /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
     fn unreserve(&mut self, class: u32) {
-        let Some(worker) = self.scheduler.classes[class as usize].reserved.take() else { return };
-        self.workers.get_mut(worker).reserved_for = None;
+        let class = &mut self.scheduler.classes[class as usize];
+        let Some(worker) = class.reserved.take() else { return };
+        self.workers.get_mut(worker).reserved_for.remove(&class.namespace);
         self.scheduler.candidates.insert(worker);
         self.scheduler.is_unfinished = true;
     }

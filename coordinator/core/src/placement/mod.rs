@@ -1,21 +1,30 @@
 //! The scheduler: classes of equal requirements, and one round of grants in every entry.
 
 mod anti_affinity;
+pub(crate) mod claims;
 pub(crate) mod class;
+pub(crate) mod fair_share;
 mod grant;
 pub(crate) mod locality;
 pub(crate) mod pools;
+pub(crate) mod quota;
 mod recall;
 mod residents;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use claims::Claim;
 pub(crate) use class::{SchedulingClass, WaitingRun};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::WorkerNo;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
+use fair_share::Account;
 use pools::Pools;
+
+/// The classes that have ready trials at the start of a round.
+type WaitingClasses = BTreeMap<Namespace, Vec<u32>>;
 
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
@@ -29,35 +38,40 @@ pub(crate) struct Scheduler {
     pub pools: Pools,
     /// The time at which a trial stops waiting for a better worker than the idle one it avoids.
     pub recheck_at: Option<LogTime>,
+    pub accounts: BTreeMap<Namespace, Account>,
+    /// The time up to which the leads in the accounts are counted.
+    pub accounted_until: LogTime,
+    /// The claims of the latest round, in the order in which they were made.
+    pub claims: Vec<Claim>,
 }
 
 impl Scheduler {
     /// Returns the class of a task, and creates it if it is new.
-    pub fn intern(&mut self, task: &Task, now: LogTime) -> u32 {
+    pub fn intern(&mut self, namespace: &Namespace, task: &Task, now: LogTime) -> u32 {
         let pool = PoolId::of(task);
         let placement = task.requirements();
         self.intern_class(SchedulingClass {
             pool,
             placement,
-            ..SchedulingClass::new(task.resources, task.guarantees, now)
+            ..SchedulingClass::new(namespace.clone(), task.resources, task.guarantees, now)
         })
     }
 
     /// The class with the same requirements whose trials run in isolation.
     pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
-        let SchedulingClass { resources, guarantees, pool, placement, .. } =
+        let SchedulingClass { namespace, resources, guarantees, pool, placement, .. } =
             &self.classes[class as usize];
         let (pool, placement) = (pool.clone(), placement.clone());
-        let base = SchedulingClass::new(*resources, *guarantees, now);
+        let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
         self.intern_class(SchedulingClass { is_isolated: true, pool, placement, ..base })
     }
 
     /// The class with the same requirements, but more memory.
     pub fn intern_with_memory(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
-        let SchedulingClass { resources, guarantees, pool, placement, .. } =
+        let SchedulingClass { namespace, resources, guarantees, pool, placement, .. } =
             &self.classes[class as usize];
         let (pool, placement) = (pool.clone(), placement.with_memory(memory));
-        let base = SchedulingClass::new(*resources, *guarantees, now);
+        let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
         self.intern_class(SchedulingClass { pool, placement, ..base })
     }
 
@@ -66,6 +80,7 @@ impl Scheduler {
             let key =
                 |class: &SchedulingClass| (class.resources, class.guarantees, class.is_isolated);
             key(class) == key(&new_class)
+                && class.namespace == new_class.namespace
                 && class.placement == new_class.placement
                 && class.pool == new_class.pool
         };
@@ -80,8 +95,12 @@ impl Scheduler {
     /// Copies the classes without what is derived from the runs.
     pub fn freeze(&self) -> Self {
         let base = |class: &SchedulingClass| {
-            let mut base =
-                SchedulingClass::new(class.resources, class.guarantees, class.blocked_since);
+            let mut base = SchedulingClass::new(
+                class.namespace.clone(),
+                class.resources,
+                class.guarantees,
+                class.blocked_since,
+            );
             (base.is_isolated, base.mean_duration, base.needs_full_scan) =
                 (class.is_isolated, class.mean_duration, class.needs_full_scan);
             (base.cursor, base.reserved) = (class.cursor, class.reserved);
@@ -95,7 +114,18 @@ impl Scheduler {
             is_unfinished: self.is_unfinished,
             pools: self.pools.clone(),
             recheck_at: self.recheck_at,
+            accounts: self.accounts.clone(),
+            accounted_until: self.accounted_until,
+            claims: self.claims.clone(),
         }
+    }
+
+    fn waiting_classes(&self) -> WaitingClasses {
+        let mut waiting = WaitingClasses::new();
+        for (number, class) in (0..).zip(&self.classes).filter(|(_, it)| !it.waiting.is_empty()) {
+            waiting.entry(class.namespace.clone()).or_default().push(number);
+        }
+        waiting
     }
 
     /// Requests another round of scheduling no later than `at`.

@@ -1,11 +1,68 @@
-//! Recalling unstarted leases from the fullest worker when another one could run them now.
+//! Recalling unstarted leases when another worker could run them now, or another namespace waits.
 
 use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::namespace::Namespace;
 
+use super::WaitingClasses;
 use crate::effect::{ApplyOutput, Effect};
 use crate::state::State;
+use crate::state::lease::LeaseRow;
+use crate::state::worker::WorkerRow;
 
 impl State {
+    /// The leases that wait on a worker for CPUs, oldest first.
+    pub(crate) fn prefetched(
+        &self,
+        worker: &WorkerRow,
+    ) -> impl Iterator<Item = (Fence, &LeaseRow)> {
+        let lease = |fence: u64| Some((Fence(fence), self.leases.live(Fence(fence))?));
+        std::iter::successors(lease(worker.first_prefetched), move |(_, row)| lease(row.next))
+    }
+
+    /// A prefetched lease gets the next free CPUs without a turn, so only a namespace without
+    /// rivals for the worker may have any. Under a quota, it would take the place of a running one.
+    pub(super) fn may_prefetch(
+        &self,
+        class: u32,
+        worker: WorkerNo,
+        waiting: &WaitingClasses,
+    ) -> bool {
+        let (namespace, worker) =
+            (&self.scheduler.classes[class as usize].namespace, self.workers.get(worker));
+        self.namespaces.quota(namespace).cpu_millis.is_none()
+            && self.prefetching_namespace(worker).is_none_or(|first| first == namespace)
+            && !self.has_rival(namespace, worker, waiting)
+    }
+
+    /// Recalls all prefetched leases of the workers for which another namespace waits.
+    pub(super) fn recall_contested(&mut self, waiting: &WaitingClasses, out: &mut ApplyOutput) {
+        let contested = self.workers.rows.iter().filter(|worker| {
+            self.prefetching_namespace(worker).is_some_and(|it| self.has_rival(it, worker, waiting))
+        });
+        let leases = contested.flat_map(|worker| self.prefetched(worker));
+        let fences = leases.filter(|(_, lease)| !lease.is_recalled).map(|(fence, _)| fence);
+        for fence in fences.collect::<Vec<_>>() {
+            self.recall_lease(fence, out);
+        }
+    }
+
+    fn prefetching_namespace(&self, worker: &WorkerRow) -> Option<&Namespace> {
+        let (_, lease) = self.prefetched(worker).next()?;
+        Some(&self.scheduler.classes[lease.class as usize].namespace)
+    }
+
+    /// Whether another namespace has a ready trial that could run on the worker.
+    fn has_rival(
+        &self,
+        namespace: &Namespace,
+        worker: &WorkerRow,
+        waiting: &WaitingClasses,
+    ) -> bool {
+        let others = waiting.iter().filter(|(other, _)| *other != namespace);
+        let mut classes = others.flat_map(|(_, classes)| self.startable(classes));
+        classes.any(|class| self.is_usable(worker, &self.scheduler.classes[class as usize]))
+    }
+
     /// Recalls the latest leases that the most loaded worker has prefetched, as many as the
     /// least loaded one could run. Nothing is reserved, and only one batch per worker is in flight.
     /// Reserved workers are no targets: the trials could not go there and would be prefetched
@@ -25,7 +82,8 @@ impl State {
             return;
         };
         let idle = numbered().filter(|(no, row)| {
-            let is_free = row.reserved_for.is_none();
+            let is_free = row.reserved_for.is_empty()
+                && self.scheduler.claims.iter().all(|claim| claim.worker != *no);
             *no != from
                 && is_free
                 && row.first_prefetched == 0

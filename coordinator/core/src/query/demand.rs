@@ -4,18 +4,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::Placement;
-use dagmar_common::ids::Fence;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 
 use super::wait_reasons::{UnschedulableReason, unschedulable_reason};
+use crate::placement::quota::Allocation;
 use crate::state::State;
-use crate::state::lease::LeaseRow;
 use crate::state::run::RunRow;
-use crate::state::worker::Readiness;
 
 /// Steps with equal requirements that would start immediately if there were enough workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerDemand {
+    pub namespace: Namespace,
     pub cpu_millis: u32,
     /// The priority is ignored here, and is 0.
     pub placement: Placement,
@@ -48,7 +48,8 @@ impl State {
 
     /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
     pub fn demand_by(&self, by_time_limit: bool) -> Vec<WorkerDemand> {
-        let mut demands: BTreeMap<(u32, Placement, Option<Span>), WorkerDemand> = BTreeMap::new();
+        let mut demands: BTreeMap<(u32, Placement, Option<Span>, &Namespace), WorkerDemand> =
+            BTreeMap::new();
         for ((slot, index), steps) in self.waiting_trials() {
             let run = self.runs.get(slot);
             let number = run.queues[index].class;
@@ -56,8 +57,14 @@ impl State {
             let time_limit = longest_time_limit(run, index);
             let placement = class.placement.clone().with_lifetime(None);
             let placement = Placement { priority: 0, ..placement };
-            let key = (class.cpu_millis(), placement, time_limit.filter(|_| by_time_limit));
+            let key = (
+                class.cpu_millis(),
+                placement,
+                time_limit.filter(|_| by_time_limit),
+                &class.namespace,
+            );
             let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {
+                namespace: class.namespace.clone(),
                 cpu_millis: key.0,
                 placement: key.1.clone(),
                 steps: 0,
@@ -76,12 +83,14 @@ impl State {
     pub(super) fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
         let mut waiting = BTreeMap::new();
         let mut free_slots = BTreeMap::new();
+        let mut planned: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
         for (slot, run) in self.runs.live() {
             // Queues of a stopping run have no key.
             let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
             for (index, queue) in queues {
-                let mut steps = u64::from(queue.len);
-                // More workers do not help the steps for which a pool has no slot.
+                // More workers do not help the steps that a quota or a pool holds back.
+                let planned = planned.entry(&run.namespace).or_default();
+                let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
                 if let Some(pool) = &self.scheduler.classes[queue.class as usize].pool {
                     let all = || u64::from(self.scheduler.pools.free_slots(pool));
                     let free = free_slots.entry(pool).or_insert_with(all);
@@ -89,16 +98,15 @@ impl State {
                     *free -= steps;
                 }
                 if steps > 0 {
+                    let step = self.scheduler.classes[queue.class as usize].allocation();
+                    *planned = planned.plus(step.times(steps));
                     waiting.insert((slot, index), steps);
                 }
             }
         }
         // Prefetched leases wait on a busy worker.
         for worker in &self.workers.rows {
-            let next = |lease: &&LeaseRow| self.leases.live(Fence(lease.next));
-            for lease in
-                std::iter::successors(self.leases.live(Fence(worker.first_prefetched)), next)
-            {
+            for (_, lease) in self.prefetched(worker) {
                 let queues = &self.runs.get(lease.slot).queues;
                 if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
                     *waiting.entry((lease.slot, index)).or_default() += 1;
@@ -110,10 +118,7 @@ impl State {
 
     fn unavailable_workers(&self, class: u32) -> UnavailableWorkers {
         let mut unavailable = UnavailableWorkers::default();
-        for worker in &self.workers.rows {
-            if worker.readiness == Readiness::Removed {
-                continue;
-            }
+        for (_, worker) in self.workers.serving(&self.scheduler.classes[class as usize].namespace) {
             let count = match unschedulable_reason(self, worker, class) {
                 UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {
                     &mut unavailable.disconnected

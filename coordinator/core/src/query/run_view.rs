@@ -20,6 +20,7 @@ use super::{NodeRecords, RunningTrials};
 use crate::state::archived::ArchivedRunSummary;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{RunRow, StopReason};
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::{RunLocation, State};
 
 /// The search for nested maps visits at most this many frames, whatever the size of the run.
@@ -184,6 +185,10 @@ impl<'a> RunView<'a> {
             (Some(StopReason::TimeLimit), _) => (None, "time limit".to_owned()),
             (Some(StopReason::Cancelled { reason }), _) => (None, reason.to_string()),
             (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), display::paused(by)),
+            (None, None) if run.quota_status == RunQuotaStatus::Queued => (
+                Some(RunHold::Queued),
+                format!("waiting for the run quota of namespace {}", run.namespace),
+            ),
             (None, None) if run.awaits_admission => {
                 let pipeline = run.context.fields.pipeline();
                 (Some(RunHold::Queued), format!("waiting for other runs of {pipeline}"))

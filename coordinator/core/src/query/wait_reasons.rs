@@ -3,17 +3,20 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
 use crate::placement::SchedulingClass;
+use crate::placement::quota::QuotaUsage;
 use crate::state::State;
 use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::{RunRow, StopReason};
-use crate::state::worker::{Readiness, WorkerRow};
+use crate::state::run_quota::RunQuotaStatus;
+use crate::state::worker::WorkerRow;
 
 /// The maximum number of steps listed for a whole run; the rest are only counted.
 const STEPS_LISTED_MAX: usize = 10;
@@ -47,6 +50,22 @@ pub enum WaitReason {
         active: Vec<RunId>,
         /// The queued runs that go first.
         ahead: usize,
+    },
+    /// The namespace has as many runs in progress as its quota allows.
+    RunQuota {
+        namespace: Namespace,
+        limit: u64,
+        /// The oldest of them.
+        active: Vec<RunId>,
+        /// The queued runs that go first.
+        ahead: usize,
+    },
+    /// The step does not fit into what is left of a quota.
+    Quota(QuotaUsage),
+    /// Other namespaces compete for the workers that could run the step.
+    FairShare {
+        namespace: Namespace,
+        weight: u32,
     },
     Ended {
         status: NodeStatus,
@@ -229,6 +248,16 @@ pub fn wait_reasons(
 
 /// Why a run has not been admitted.
 fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
+    if run.quota_status == RunQuotaStatus::Queued {
+        let runs = state.runs.quotas.get(&run.namespace)?;
+        let active = runs.counted.iter().filter_map(|run| state.runs.slot(*run));
+        return Some(WaitReason::RunQuota {
+            namespace: run.namespace.clone(),
+            limit: state.namespaces.quota(&run.namespace).live_runs?,
+            active: active.take(RUNS_LISTED_MAX).map(|it| state.runs.get(it).id.clone()).collect(),
+            ahead: runs.queued.range(..run.number).count(),
+        });
+    }
     let context = &run.context.fields;
     let pipeline = state.deployments.get(context.pipeline())?;
     if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
@@ -402,14 +431,19 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         let occupancy = Some(state.pool_occupancy(&pool));
         return reasons.push(WaitReason::Pool { pool, attempt, occupancy });
     }
+    if let Some(quota) = state.exhausted_quota(queue.class) {
+        return reasons.push(WaitReason::Quota(quota));
+    }
     let need = class.cpu_millis();
-    let workers = (0..).map(WorkerNo).zip(&state.workers.rows);
-    let workers = workers.filter(|(_, worker)| worker.readiness != Readiness::Removed);
+    let workers = state.workers.serving(&run.namespace);
     let reason_for = |number, worker: &WorkerRow| match (
         unschedulable_reason(state, worker, queue.class),
         state.avoided_until(run, row, queue.class, number),
     ) {
         (UnschedulableReason::Schedulable, Some(until)) => UnschedulableReason::Avoided { until },
+        (UnschedulableReason::Schedulable, _) if state.unclaimed_slots(class, number) == 0 => {
+            UnschedulableReason::Reserved
+        }
         (reason, _) => reason,
     };
     let worker_reasons =
@@ -420,6 +454,12 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         placement,
         workers: worker_reasons,
     });
+    let others = || state.scheduler.accounts.keys().filter(|other| **other != run.namespace);
+    let mut usable = state.workers.rows.iter().filter(|worker| state.is_usable(worker, class));
+    if usable.any(|worker| others().any(|other| worker.namespaces.contains(other))) {
+        let weight = state.namespaces.weight(&run.namespace);
+        reasons.push(WaitReason::FairShare { namespace: run.namespace.clone(), weight });
+    }
     let ahead = std::iter::successors(Some(run.nodes.get(row).back_link), |previous| {
         (*previous != NONE).then(|| run.nodes.get(*previous).back_link)
     });
@@ -448,10 +488,12 @@ pub(super) fn unschedulable_reason(
     } else if let Some(reason) = permanent_reason(class, worker) {
         reason
     } else if let Some(reason) = &worker.unhealthy_reason {
-        UnschedulableReason::Unhealthy { reason: reason.clone() }
+        UnschedulableReason::Unhealthy {
+            reason: state.redact_fault(&worker.namespaces, reason).into(),
+        }
     } else if let Some(end) = worker.terminates_at().filter(|_| !class.fits_lifetime(worker, now)) {
         UnschedulableReason::Terminating { remaining: Span(end.0.saturating_sub(now.0)) }
-    } else if worker.reserved_for.is_some_and(|reserved| reserved != number) {
+    } else if worker.is_reserved_against(number, class) {
         UnschedulableReason::Reserved
     } else if let Some((name, _)) =
         class.placement.amounts.iter().find(|(name, need)| worker.free_resource(name) < *need)
@@ -503,15 +545,18 @@ impl UnschedulableReason {
 }
 
 /// The tasks of a run that no current worker can ever run: one step per requirement, with what it
-/// needs as [`WaitReason::Unschedulable`].
+/// needs as [`WaitReason::Unschedulable`], or as [`WaitReason::Quota`] if it exceeds one.
 pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReason)> {
     let Some(slot) = state.runs.slot(run) else { return Vec::new() };
     let run = state.runs.get(slot);
-    let is_registered = |worker: &&WorkerRow| worker.readiness != Readiness::Removed;
     let mut steps = Vec::new();
     for (index, queue) in run.queues.iter().enumerate() {
         let class = &state.scheduler.classes[queue.class as usize];
-        let workers = state.workers.rows.iter().filter(is_registered);
+        if let Some(quota) = state.exhausted_quota(queue.class).filter(QuotaUsage::is_too_small) {
+            steps.push((first_step(run, index as u32).into(), WaitReason::Quota(quota)));
+            continue;
+        }
+        let workers = state.workers.serving(&run.namespace).map(|(_, worker)| worker);
         let worker_reasons =
             workers.map(|worker| Some((worker.name.clone(), permanent_reason(class, worker)?)));
         let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else { continue };

@@ -67,6 +67,13 @@ impl State {
         numbered.map(|(number, row)| self.worker_view(number, row))
     }
 
+    /// A worker's description of a fault, for a member of one namespace. It may name files and
+    /// steps of any namespace that the worker serves.
+    pub fn redact_fault<'a>(&self, served: &NamespaceSet, reason: &'a str) -> &'a str {
+        let is_shared = self.namespaces.names().filter(|it| served.contains(it)).count() > 1;
+        if is_shared { "has a fault that only the cluster's operators can see" } else { reason }
+    }
+
     fn worker_view<'a>(&'a self, number: WorkerNo, row: &'a WorkerRow) -> WorkerView<'a> {
         WorkerView {
             number,

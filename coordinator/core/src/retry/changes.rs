@@ -374,6 +374,11 @@ impl Comparison<'_> {
             {
                 Some("approval message")
             }
+            (Wait::Approval { approvers: asked, .. }, Wait::Approval { approvers, .. })
+                if asked != approvers =>
+            {
+                Some("approvers")
+            }
             (Wait::Approval { .. }, Wait::Approval { .. }) => {
                 (earlier.show() != wait.show()).then_some("`show`")
             }

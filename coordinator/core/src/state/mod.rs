@@ -12,6 +12,7 @@ pub(crate) mod lease;
 pub(crate) mod node;
 pub(crate) mod request;
 pub(crate) mod run;
+pub(crate) mod run_quota;
 pub(crate) mod staging;
 pub(crate) mod timer;
 pub(crate) mod trial;
@@ -30,6 +31,7 @@ use graph::SharedGraph;
 use lease::Leases;
 use request::Requests;
 use run::RunRow;
+use run_quota::RunQuotas;
 use staging::Staging;
 use timer::Timers;
 use worker::{LeaderEpoch, Workers};
@@ -85,6 +87,7 @@ pub(crate) struct RunTable {
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: BTreeMap<RunId, RunLocation>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
+    pub quotas: RunQuotas,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
     pub pending_drop: Vec<RunRow>,

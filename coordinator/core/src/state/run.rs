@@ -18,6 +18,7 @@ use super::frame::FrameRow;
 use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
 use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
+use super::run_quota::RunQuotaStatus;
 use super::trial::TrialRow;
 
 #[derive(Clone, Debug, Default)]
@@ -91,8 +92,9 @@ pub(crate) struct RunRow {
     pub free_frames: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
-    /// Whether the agenda waits until the run's deployed pipeline has a slot for it.
+    /// Whether the agenda waits until the run's deployed pipeline and its namespace have a slot.
     pub awaits_admission: bool,
+    pub quota_status: RunQuotaStatus,
     /// Whether the run is in the state's round-robin queue.
     pub is_queued: bool,
     /// Whether the run is in the state's list of touched runs.

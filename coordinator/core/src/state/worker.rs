@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{LIFETIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
@@ -45,8 +45,9 @@ pub(crate) struct WorkerRow {
     pub first_lease: u64,
     pub last_lease: u64,
     pub first_prefetched: u64,
-    /// The class for which the worker is reserved; no other class is placed here meanwhile.
-    pub reserved_for: Option<u32>,
+    /// The class for which each namespace has reserved the worker; none of its other classes is
+    /// placed here meanwhile.
+    pub reserved_for: BTreeMap<Namespace, u32>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
@@ -91,6 +92,14 @@ impl Workers {
         &mut self.rows[worker.0 as usize]
     }
 
+    /// The workers that a namespace may use, and know of.
+    pub fn serving(&self, namespace: &Namespace) -> impl Iterator<Item = (WorkerNo, &WorkerRow)> {
+        let workers = (0..).map(WorkerNo).zip(&self.rows);
+        workers.filter(|(_, it)| {
+            it.readiness != Readiness::Removed && it.namespaces.contains(namespace)
+        })
+    }
+
     pub fn rebuild_indexes(&mut self) {
         self.numbers = (0..).map(WorkerNo).zip(&self.rows).map(|(no, row)| (row.id, no)).collect();
         self.capacity = self.rows.iter().map(|row| u64::from(row.cpu_millis)).sum();
@@ -132,6 +141,11 @@ impl WorkerRow {
     /// Whether the worker may be granted leases.
     pub fn is_schedulable(&self, leader_epoch: LeaderEpoch) -> bool {
         self.is_ready(leader_epoch) && !self.is_draining && self.unhealthy_reason.is_none()
+    }
+
+    /// Whether the namespace of this class has reserved the worker for another class.
+    pub fn is_reserved_against(&self, number: u32, class: &SchedulingClass) -> bool {
+        self.reserved_for.get(&class.namespace).is_some_and(|reserved| *reserved != number)
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.

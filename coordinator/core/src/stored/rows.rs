@@ -16,8 +16,11 @@ use crate::alerts::Alerts;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
-use crate::namespaces::NamespaceTable;
+use crate::namespaces::{NamespaceRefusal, NamespaceTable};
+use crate::placement::claims::Claim;
+use crate::placement::fair_share::Account;
 use crate::placement::pools::{PoolUsage, Pools};
+use crate::placement::quota::Allocation;
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};
 use crate::state::composite::{
@@ -32,12 +35,13 @@ use crate::state::run::{
     ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason,
     StoredContext,
 };
+use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::{StagedPayload, StagingPhase};
 use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
-encoded!(Namespace, NamespaceSet, NamespaceTable);
+encoded!(Namespace, NamespaceRefusal, NamespaceSet, NamespaceTable);
 numbered!(Enforcement { None = 0, Watchdog = 1, CgroupV1 = 2, CgroupV2 = 3 });
 numbered!(NodeStatus {
     Waiting = 0,
@@ -238,6 +242,7 @@ fields!(RunRow {
     avoidances,
     resident_workers,
     awaits_admission,
+    quota_status,
 });
 
 impl Pack for StoredContext {
@@ -298,7 +303,20 @@ fields!(RecordedOutcome { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
 fields!(ExecutionGuarantees { exclusive, at_most_once });
-fields!(Scheduler { classes, candidates, is_unfinished, pools, recheck_at });
+fields!(Scheduler {
+    classes,
+    candidates,
+    is_unfinished,
+    pools,
+    recheck_at,
+    accounts,
+    accounted_until,
+    claims
+});
+fields!(Account { used, leases, lead, lead_rate, last_fence, quota_reserved_for });
+fields!(Allocation { cpu_millis, gpus, memory });
+fields!(Claim { class, worker });
+numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools { sizes, usage, are_external });
 fields!(PoolUsage { leases, lost_until, was_resized });
 fields!(PoolId { name, is_mutex });
@@ -506,6 +524,7 @@ impl Pack for Leases {
 
 impl Pack for SchedulingClass {
     fn pack(&self, writer: &mut Writer<'_>) {
+        self.namespace.pack(writer);
         self.resources.pack(writer);
         self.guarantees.pack(writer);
         self.mean_duration.pack(writer);
@@ -519,9 +538,11 @@ impl Pack for SchedulingClass {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let namespace = Pack::unpack(reader)?;
         let (resources, guarantees) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
         let mean = Pack::unpack(reader)?;
-        let mut class = SchedulingClass::new(resources, guarantees, Pack::unpack(reader)?);
+        let mut class =
+            SchedulingClass::new(namespace, resources, guarantees, Pack::unpack(reader)?);
         class.mean_duration = mean;
         class.needs_full_scan = Pack::unpack(reader)?;
         class.cursor = Pack::unpack(reader)?;
@@ -685,6 +706,9 @@ impl Pack for Refusal {
             Refusal::NotAwaitingApproval => writer.varint(14),
             Refusal::NoSuchPool { name } => (13_u8, name.clone()).pack(writer),
             Refusal::NotStaged => writer.varint(5),
+            Refusal::Namespace { namespace, reason } => {
+                (20_u8, (namespace.clone(), *reason)).pack(writer)
+            }
             Refusal::StagingFull => writer.varint(6),
             Refusal::RequestReused => writer.varint(7),
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
@@ -710,6 +734,10 @@ impl Pack for Refusal {
             14 => Refusal::NotAwaitingApproval,
             13 => Refusal::NoSuchPool { name: Pack::unpack(reader)? },
             5 => Refusal::NotStaged,
+            20 => {
+                let (namespace, reason) = Pack::unpack(reader)?;
+                Refusal::Namespace { namespace, reason }
+            }
             6 => Refusal::StagingFull,
             7 => Refusal::RequestReused,
             8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },

@@ -100,13 +100,17 @@ impl State {
     fn has_valid_classes(&self) -> bool {
         let queues = self.runs.slots.iter().flatten().flat_map(|run| &run.queues);
         let leases = self.leases.iter().map(|(_, lease)| lease.class);
-        let mut classes = queues.map(|queue| queue.class).chain(leases);
+        let claims = self.scheduler.claims.iter().map(|claim| claim.class);
+        let reserved = self.scheduler.accounts.values().filter_map(|it| it.quota_reserved_for);
+        let mut classes =
+            queues.map(|queue| queue.class).chain(leases).chain(claims).chain(reserved);
         classes.all(|class| (class as usize) < self.scheduler.classes.len())
     }
 
     /// Rebuilds everything that is derived from the stored rows.
     fn rebuild_indexes(&mut self) {
         self.runs.rebuild_indexes();
+        self.runs.quotas = self.runs.count_quotas();
         self.workers.rebuild_indexes();
         for worker in &mut self.workers.rows {
             worker.recount(&self.leases, &self.scheduler.classes);

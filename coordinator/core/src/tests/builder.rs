@@ -96,7 +96,15 @@ pub fn task(name: &str) -> Step {
 }
 
 pub fn approval(name: &str) -> Step {
-    wait(name, Wait::Approval { message: "sure?".to_owned(), show: Vec::new(), timeout: None })
+    wait(
+        name,
+        Wait::Approval {
+            message: "sure?".to_owned(),
+            show: Vec::new(),
+            timeout: None,
+            approvers: Default::default(),
+        },
+    )
 }
 
 pub fn wait(name: &str, wait: Wait) -> Step {

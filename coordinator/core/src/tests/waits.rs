@@ -128,8 +128,12 @@ fn a_time_follows_the_wall_clock() {
 
 #[test]
 fn an_approval_times_out() {
-    let approval =
-        Wait::Approval { message: String::new(), show: Vec::new(), timeout: Some(MINUTE) };
+    let approval = Wait::Approval {
+        message: String::new(),
+        show: Vec::new(),
+        timeout: Some(MINUTE),
+        approvers: Default::default(),
+    };
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&[wait("ok", approval)]), &[]);
     advance(&mut harness, 60);

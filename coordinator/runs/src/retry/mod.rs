@@ -220,6 +220,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.first_submit_time =
         if is_first { Some(record.submitted_at) } else { last.first_submit_time };
     next.first_submitter = last.owner().cloned();
+    next.other_initiators = last.initiators().into_iter().collect();
     next.scheduled_time = last.scheduled_time;
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;

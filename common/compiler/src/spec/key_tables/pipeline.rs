@@ -741,6 +741,16 @@ pub const APPROVAL: Keys = Keys {
              parameter.",
         ),
         key("timeout", Duration, "The step fails if nobody has decided within this time."),
+        key(
+            "role",
+            OneOf(&["operator", "admin"]),
+            "On a cluster, only members with at least this role may approve or reject.",
+        ),
+        key(
+            "second_person",
+            Boolean,
+            "On a cluster, nobody who has submitted, started or retried the run may approve.",
+        ),
     ],
     ..Keys::new(
         "approval",

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::holds;
 use crate::deployment::{BackfillState, DeployedPipeline};
 use crate::state::State;
+use crate::state::run_quota::RunQuotaStatus;
 
 impl State {
     pub(super) fn check_deployments(&self) -> Result<(), String> {
@@ -26,6 +27,7 @@ impl State {
             let deployment = run.context.fields.deployment.as_ref();
             let pipeline = deployment.and_then(|it| all.get(&it.pipeline));
             let is_queued = pipeline.is_some_and(|it| it.queued.contains_key(&run.number));
+            let is_queued = is_queued || run.quota_status == RunQuotaStatus::Queued;
             holds!(is_queued, "run {} awaits admission in no queue", run.number);
             holds!(run.leases == 0, "run {} has leases before its admission", run.number);
         }
@@ -45,7 +47,8 @@ impl State {
             let is_both = is_queued && pipeline.active.contains_key(number);
             holds!(!is_both, "run {number} is both queued and active");
             // A queued run that was cancelled works on its agenda in order to end.
-            let waits = is_queued && run.stop.is_none();
+            let waits =
+                is_queued && run.stop.is_none() || run.quota_status == RunQuotaStatus::Queued;
             holds!(run.awaits_admission == waits, "run {number} and the queue disagree");
         }
         let mut partitions = BTreeSet::new();

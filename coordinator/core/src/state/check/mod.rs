@@ -1,6 +1,7 @@
 //! The invariants of the whole state, for tests and the simulator.
 
 mod deployments;
+mod quotas;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,8 @@ impl State {
         let leases = self.workers.rows.iter().map(|worker| u64::from(worker.leases)).sum::<u64>();
         holds!(self.workers.leases == leases, "workers have {leases} leases, not as counted");
         self.check_pools()?;
+        self.check_accounts()?;
+        self.check_run_quotas()?;
         self.check_schedule()
     }
 
@@ -218,7 +221,8 @@ impl State {
             let may_wait = class.waiting.is_empty() || self.scheduler.is_unfinished;
             holds!(may_wait || idle.is_none(), "class {number} waits, and {idle:?} is idle");
             if let Some(worker) = class.reserved {
-                let reserved_for = self.workers.get(worker).reserved_for;
+                let reserved_for =
+                    self.workers.get(worker).reserved_for.get(&class.namespace).copied();
                 holds!(reserved_for == Some(number), "class {number} has a stale reservation");
             }
         }
@@ -227,7 +231,7 @@ impl State {
 
     /// Finds a worker that could run a trial of the class now.
     fn find_idle_worker(&self, class: u32) -> Option<WorkerNo> {
-        if !self.scheduler.has_slot(class) {
+        if !self.may_lease(class) {
             return None;
         }
         let required = &self.scheduler.classes[class as usize];
@@ -244,7 +248,8 @@ impl State {
                 && required.free_slots(worker) > 0
                 && worker.leases < self.ruleset.worker_leases
                 && self.is_compatible(worker, required)
-                && worker.reserved_for.is_none_or(|reserved| reserved == class)
+                && !worker.is_reserved_against(class, required)
+                && self.unclaimed_slots(required, *number) > 0
         });
         idle.map(|(number, _)| number)
     }

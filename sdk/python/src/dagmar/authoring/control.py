@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import BUILDER, required_builder
@@ -175,12 +175,17 @@ def approval(
     name: str = "approval",
     after: object = None,
     timeout: Duration | None = None,
+    role: Literal["operator", "admin"] | None = None,
+    second_person: bool = False,
 ) -> bool:
     """Waits for `dagmar approve`. Pass the result to `after` or `dg.when`.
 
     `show` is what the approver should look at, or a list of such things: a file or directory that
     a task returns, or the path or glob pattern of an artifact, as a string.
     The step fails if it is rejected, or if nobody has decided after `timeout`.
+
+    On a cluster, `role` is the lowest role that may decide. With `second_person`, nobody who has
+    submitted, started or retried the run may approve.
     """
     builder = required_builder("dg.approval")
     text = None
@@ -188,7 +193,8 @@ def approval(
         text = builder.evaluate(format("{}", message), f"{name}_message")
     entries = show if isinstance(show, (list, tuple)) else [] if show is None else [show]
     shown = [_shown(builder, f"{name}_show", entry) for entry in entries]
-    keys = constant_options(merge({"type": "approval"}, {"timeout": timeout}))
+    options = {"timeout": timeout, "role": role, "second_person": second_person or None}
+    keys = constant_options(merge({"type": "approval"}, options))
     step = builder.add_step(name, keys, after)
     step.keys["message"] = f"${{{step.use(text)}}}" if text else message.replace("${", "$${")
     if shown:

@@ -104,6 +104,7 @@ class Target:
 
     on: str = ""
     local: bool = False
+    namespace: str = ""
     #: Remembered, so that a run can still be read after the program has changed its directory.
     directory: str = field(default_factory=os.getcwd)
 
@@ -139,9 +140,10 @@ class Target:
             return Response.parse(code, response.read().decode())
 
     def _flags(self) -> list[str]:
+        flags = ["--namespace", self.namespace] if self.namespace else []
         if self.on:
-            return ["--on", self.on]
-        return ["--local"] if self.local else []
+            return ["--on", self.on, *flags]
+        return ["--local", *flags] if self.local else flags
 
 
 def query(

@@ -105,6 +105,7 @@ def deploy(
     replace: bool = False,
     dry_run: bool = False,
     on: str = "",
+    namespace: str = "",
 ) -> Deployment:
     """Stores a new version of a pipeline on a cluster, like `dagmar deploy`.
 
@@ -123,8 +124,9 @@ def deploy(
     definition = pipeline.define(parameters or {})
     flags = _flags({"name": name, "unset": unset, "replace": replace, "dry-run": dry_run})
     args = ["deploy", f"{definition.file}:{definition.name}", *flags, "--output=json"]
+    target = Target(on, namespace=namespace)
     with _parameters_flag(parameters) as flag:
-        response = _warn(json.loads(Target(on).query(*args, flag, env=binary.environment())))
+        response = _warn(json.loads(target.query(*args, flag, env=binary.environment())))
     summary = response["pipeline"]
     return Deployment(
         summary["name"], summary["version"], response["is_changed"], response["changes"]
@@ -139,13 +141,14 @@ def start(
     run_id: str = "",
     tag: str = "",
     on: str = "",
+    namespace: str = "",
 ) -> Run:
     """Starts a run of the deployed version of a pipeline, and returns immediately.
 
     Calls with the same `idempotency_key` start one run.
     """
     stop_if_imported()
-    target = Target(on)
+    target = Target(on, namespace=namespace)
     flags = _flags({"idempotency-key": idempotency_key, "run-id": run_id, "tag": tag})
     with _parameters_flag(parameters) as flag:
         response = target.query_json("run", _name(pipeline), "--detach", "--quiet", flag, *flags)
@@ -162,6 +165,7 @@ def backfill(
     steps: Sequence[str] = (),
     dry_run: bool = False,
     on: str = "",
+    namespace: str = "",
 ) -> Backfill:
     """Runs a deployed pipeline for the partitions from `first` to `last`, both included.
 
@@ -171,7 +175,7 @@ def backfill(
     stop_if_imported()
     if only not in (None, "missing", "failed"):
         raise PipelineError(f'`only` takes "missing" or "failed", not {only!r}')
-    target, name = Target(on), _name(pipeline)
+    target, name = Target(on, namespace=namespace), _name(pipeline)
     flags = _flags({"max": str(max_runs), "step": steps, "dry-run": dry_run})
     flags += [f"--{only}"] if only else []
     response = target.query_json("backfill", name, f"{to_text(first)}..{to_text(last)}", *flags)

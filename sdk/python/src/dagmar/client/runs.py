@@ -41,9 +41,9 @@ class RunFailed(Error):
 class Run:
     """A handle to a run. `Run("brave-otter-1")` refers to an existing run by its ID."""
 
-    def __init__(self, id: str, on: str = "", local: bool = False) -> None:
+    def __init__(self, id: str, on: str = "", local: bool = False, namespace: str = "") -> None:
         self.id = id
-        self._location = Target(on, local)
+        self._location = Target(on, local, namespace)
         self._store = Store(self._location)
         self._retry: Retry | None = None
         #: What is known about the run and cannot change, because the run has ended.
@@ -355,6 +355,7 @@ def runs(
     limit: int | None = None,
     on: str = "",
     local: bool = False,
+    namespace: str = "",
 ) -> RunList:
     """Returns the runs of this directory or of a cluster, newest first.
 
@@ -368,7 +369,7 @@ def runs(
     statuses = [status] if isinstance(status, str) else status
     filters = [("pipeline", name), ("tag", tag), *(("state", it) for it in statuses)]
     flags = [f"--{flag}={value}" for flag, value in filters if value]
-    target = Target(on, local)
+    target = Target(on, local, namespace)
     return RunList(target, target.query_json("ls", "--all", *flags)[:limit], retry)
 
 

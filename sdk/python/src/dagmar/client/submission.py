@@ -40,6 +40,8 @@ class RunOptions(TypedDict, total=False):
     "Show the output of steps while `run` waits. A `@pipeline` does so by default."
     on: str
     "The address of a cluster, or a name from `dagmar context`."
+    namespace: str
+    "The namespace on the cluster, instead of `DAGMAR_NAMESPACE` or that of the context."
     local: bool
     "Run in this directory, even if `DAGMAR_ADDR` is set or inside a step on a cluster."
 
@@ -55,7 +57,7 @@ _VALUE_FLAGS = {
 _SWITCHES = {"isolated": "--isolated", "trace": "--trace"}
 
 #: Options that need steps to be processes of their own.
-_NOT_INLINE = ("on", "isolated", "trace", "jobs")
+_NOT_INLINE = ("on", "namespace", "isolated", "trace", "jobs")
 
 
 @dataclass(frozen=True)
@@ -164,7 +166,8 @@ def _execute_inline(
 
 def _target(program: Program, options: RunOptions) -> Target:
     if program.functions is None:
-        return Target(options.get("on", ""), options.get("local", False))
+        on, namespace = options.get("on", ""), options.get("namespace", "")
+        return Target(on, options.get("local", False), namespace)
     for name in _NOT_INLINE:
         if options.get(name):
             raise PipelineError(

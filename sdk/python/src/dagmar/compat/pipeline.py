@@ -196,7 +196,8 @@ class Pipeline(locations.Located):
             if parameters_file or options.get("parameters"):
                 warnings.warn(f"{retried} is retried with its original parameters", stacklevel=2)
             # runnable skips every successful step, whatever has changed in the code.
-            run = runs.Run(retried, on=options.get("on", ""))
+            on, namespace = options.get("on", ""), options.get("namespace", "")
+            run = runs.Run(retried, on=on, namespace=namespace)
             return run.retry(keep_successful=True, logs=options.get("logs", False))
         return self.run(**_run_options(configuration_file, run_id, tag, parameters_file, options))
 

@@ -362,6 +362,8 @@ class Approval(Step):
         *,
         show: str | Sequence[str] = (),
         timeout: Duration | None = None,
+        role: Literal["operator", "admin"] | None = None,
+        second_person: bool = False,
         **options: Unpack[StepOptions],
     ) -> None:
         super().__init__(name, **options)
@@ -370,6 +372,10 @@ class Approval(Step):
             self.keys["show"] = [show] if isinstance(show, str) else list(show)
         if timeout is not None:
             self.keys["timeout"] = timeout
+        if role is not None:
+            self.keys["role"] = role
+        if second_person:
+            self.keys["second_person"] = True
 
 
 class Success(Step):

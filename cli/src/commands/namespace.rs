@@ -1,0 +1,142 @@
+//! `dagmar namespace`: the namespaces of a cluster, with their weights and quotas.
+
+use std::path::Path;
+
+use clap::{Args, Subcommand};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
+use dagmar_daemon::config::parse_size;
+use dagmar_proto::v1;
+
+use crate::exit::Exit;
+use crate::failure::CommandResult;
+use crate::options::OutputFormat;
+use crate::render::namespaces as render;
+use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+
+#[derive(Clone, Debug, Args)]
+pub struct NamespaceArguments {
+    #[command(subcommand)]
+    pub action: NamespaceAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum NamespaceAction {
+    /// Create a namespace, by default with a weight of 1 and no quotas
+    Create(SettingsArguments),
+    /// List your namespaces with their usage and quotas
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+        #[arg(hide_default_value = true)]
+        output: OutputFormat,
+    },
+    /// Change the weight or the quotas of a namespace. Running steps continue
+    Set(SettingsArguments),
+    /// Remove an empty namespace. Its name cannot be used again
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Namespace name
+        name: Namespace,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct SettingsArguments {
+    /// Namespace name: lowercase letters, digits and `-`
+    name: Namespace,
+    /// What the namespace is for
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+    /// Share of busy workers relative to other namespaces, from 1 to 1000
+    #[arg(long, value_name = "N")]
+    weight: Option<u32>,
+    /// Most CPUs that its steps may request at once, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = parse_cpus)]
+    cpus: Option<v1::QuotaLimit>,
+    /// Most GPUs that its steps may request at once, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    gpus: Option<v1::QuotaLimit>,
+    /// Most memory that its steps may request at once, such as 64GB, or `unlimited`
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    memory: Option<v1::QuotaLimit>,
+    /// Most runs in progress at once, or `unlimited`. Further runs are queued
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    runs: Option<v1::QuotaLimit>,
+}
+
+impl SettingsArguments {
+    fn changes(&self) -> v1::NamespaceChanges {
+        v1::NamespaceChanges {
+            description: self.description.clone(),
+            weight: self.weight,
+            cpu_millis: self.cpus,
+            gpus: self.gpus,
+            memory_bytes: self.memory,
+            runs: self.runs,
+        }
+    }
+}
+
+/// Uses the coordinator at `on`, or by default the one on this machine.
+pub fn execute(
+    session: &Session,
+    on: Option<&str>,
+    token_file: Option<&Path>,
+    action: &NamespaceAction,
+) -> CommandResult {
+    let (_, client) = connect_or_local(on, token_file)?;
+    match action {
+        NamespaceAction::Create(settings @ SettingsArguments { name, .. }) => {
+            client.create_namespace(name, settings.changes())?;
+            print_line(format!("created namespace {name}"))?;
+            session.hint(&format!(
+                "add a member: dagmar token create submitter --name NAME --namespace {name}"
+            ));
+        }
+        NamespaceAction::Ls { output: OutputFormat::Json } => {
+            print_json(&client.namespaces()?.iter().map(render::json).collect())?;
+        }
+        NamespaceAction::Ls { output: OutputFormat::Table } => {
+            print_lines(render::table(&client.namespaces()?, &session.out))?;
+        }
+        NamespaceAction::Set(settings @ SettingsArguments { name, .. }) => {
+            if settings.changes() == v1::NamespaceChanges::default() {
+                return Err(Error::new(Code::Usage, "no setting to change")
+                    .with_help("add --weight, --cpus, --gpus, --memory, --runs or --description")
+                    .with_help(format!(
+                        "dagmar context set CONTEXT --namespace {name}    selects it"
+                    ))
+                    .into());
+            }
+            client.update_namespace(name, settings.changes())?;
+            print_line(format!("updated namespace {name}"))?;
+        }
+        NamespaceAction::Rm { name } => {
+            client.remove_namespace(name)?;
+            print_line(format!("removed namespace {name}"))?;
+        }
+    }
+    Ok(Exit::Success)
+}
+
+fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, String> {
+    let cpus = text.parse::<f64>().ok().filter(|cpus| cpus.is_finite() && *cpus >= 0.0);
+    quota_limit(text, cpus.map(|cpus| (cpus * 1_000.0).round() as u64), "a number such as 8 or 0.5")
+}
+
+fn parse_count(text: &str) -> Result<v1::QuotaLimit, String> {
+    quota_limit(text, text.parse().ok(), "a whole number")
+}
+
+fn parse_memory(text: &str) -> Result<v1::QuotaLimit, String> {
+    quota_limit(text, parse_size(text).ok(), "a size such as 64GB")
+}
+
+fn quota_limit(text: &str, limit: Option<u64>, expected: &str) -> Result<v1::QuotaLimit, String> {
+    if limit.is_none() && text != "unlimited" {
+        return Err(format!("expected {expected}, or `unlimited`"));
+    }
+    Ok(v1::QuotaLimit { limit })
+}

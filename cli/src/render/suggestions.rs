@@ -1,0 +1,63 @@
+//! The commands that messages suggest.
+
+use dagmar_common::namespace::Namespace;
+
+const PROGRAM: &str = "dagmar ";
+/// The commands whose arguments mean something else in another namespace.
+const SCOPED_COMMANDS: &[&str] = &[
+    "approve",
+    "backfill",
+    "cancel",
+    "catalog",
+    "deploy",
+    "diff",
+    "export",
+    "logs",
+    "ls",
+    "metrics",
+    "pause",
+    "pipeline",
+    "pool",
+    "reproduce",
+    "resume",
+    "retry",
+    "rm",
+    "run",
+    "shell",
+    "show",
+    "wait",
+    "why",
+];
+
+/// Adds `--namespace` to the suggested commands, whose authors do not know how it was selected.
+pub fn in_namespace(text: &str, namespace: Option<&Namespace>) -> String {
+    let Some(namespace) = namespace else { return text.to_owned() };
+    let mut parts = text.split(PROGRAM);
+    let start = parts.next().unwrap_or_default().to_owned();
+    parts.fold(start, |text, rest| {
+        let command = rest.split(|it: char| !it.is_ascii_lowercase()).next().unwrap_or_default();
+        let has_target = ["--namespace", "--local"].iter().any(|flag| rest.contains(flag));
+        if SCOPED_COMMANDS.contains(&command) && !has_target {
+            format!("{text}{PROGRAM}--namespace {namespace} {rest}")
+        } else {
+            text + PROGRAM + rest
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commands_that_depend_on_the_namespace_get_it() {
+        let ml = Namespace::parse("ml").unwrap();
+        assert_eq!(
+            in_namespace("`dagmar ls`, or dagmar why r", Some(&ml)),
+            "`dagmar --namespace ml ls`, or dagmar --namespace ml why r"
+        );
+        for text in ["dagmar worker ls", "dagmar ls --namespace etl", "dagmar runs pipelines"] {
+            assert_eq!(in_namespace(text, Some(&ml)), text);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Calls about the namespaces of a cluster.
+
+use dagmar_common::error::Error;
+use dagmar_common::namespace::Namespace;
+use dagmar_proto::v1;
+use dagmar_proto::v1::namespace_service_client::NamespaceServiceClient;
+
+use crate::Client;
+
+impl Client {
+    /// The namespaces in which the caller has a role, with `default` first.
+    pub fn namespaces(&self) -> Result<Vec<v1::NamespaceSummary>, Error> {
+        let mut service = NamespaceServiceClient::new(self.connection());
+        self.call(|_| async move { service.list_namespaces(v1::ListNamespacesRequest {}).await })
+            .map(|response| response.namespaces)
+    }
+
+    pub fn create_namespace(
+        &self,
+        namespace: &Namespace,
+        settings: v1::NamespaceChanges,
+    ) -> Result<(), Error> {
+        let mut service = NamespaceServiceClient::new(self.connection());
+        let request =
+            v1::CreateNamespaceRequest { name: namespace.to_string(), settings: Some(settings) };
+        self.call(|_| async move { service.create_namespace(request).await }).map(drop)
+    }
+
+    pub fn update_namespace(
+        &self,
+        namespace: &Namespace,
+        settings: v1::NamespaceChanges,
+    ) -> Result<(), Error> {
+        let mut service = NamespaceServiceClient::new(self.connection());
+        let request =
+            v1::UpdateNamespaceRequest { name: namespace.to_string(), settings: Some(settings) };
+        self.call(|_| async move { service.update_namespace(request).await }).map(drop)
+    }
+
+    pub fn remove_namespace(&self, namespace: &Namespace) -> Result<(), Error> {
+        let mut service = NamespaceServiceClient::new(self.connection());
+        let request = v1::RemoveNamespaceRequest { name: namespace.to_string() };
+        self.call(|_| async move { service.remove_namespace(request).await }).map(drop)
+    }
+}

@@ -1,0 +1,65 @@
+//! The quota on runs: a namespace's further runs are queued, and start in the order of submission.
+//!
+//! A run gets here once its deployed pipeline has admitted it. Nothing is refused, so no trigger
+//! is lost.
+
+use dagmar_common::ids::RunNo;
+
+use super::children;
+use crate::deployment::DeployedPipeline;
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::run::RunRow;
+use crate::state::run_quota::RunQuotaStatus;
+
+/// A parent keeps its slot while it waits, so a child that needed another might never start.
+fn is_child(run: &RunRow) -> bool {
+    children::link(&run.context.fields, run.generation).is_some()
+}
+
+impl State {
+    /// Lets a run start, or queues it behind the other runs of its namespace.
+    pub(super) fn admit_within_quota(&mut self, slot: u32, entry: EntryContext) {
+        let run = self.runs.get_mut(slot);
+        if is_child(run) || run.stop.is_some() || !run.is_live() {
+            return self.admit(slot, entry);
+        }
+        run.awaits_admission = true;
+        self.runs.set_quota_status(slot, RunQuotaStatus::Queued);
+        self.admit_up_to_quotas(entry);
+    }
+
+    /// Starts the queued runs for which their namespaces have room.
+    pub(super) fn admit_up_to_quotas(&mut self, entry: EntryContext) {
+        let admitted = self.runs.quotas.iter().flat_map(|(namespace, runs)| {
+            let limit = self.namespaces.quota(namespace).live_runs.unwrap_or(u64::MAX);
+            runs.queued.iter().zip(runs.counted.len() as u64..limit).map(|(run, _)| *run)
+        });
+        self.admit_counted(admitted.collect(), entry);
+    }
+
+    /// The runs that wait for the quota with a slot of this pipeline, for which a child waits in
+    /// turn. Its parent may hold the quota, so they have to start regardless.
+    pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
+        let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));
+        if self.runs.quotas.values().all(|runs| runs.queued.is_empty())
+            || !pipeline.queued.keys().filter_map(row).any(is_child)
+        {
+            return Vec::new();
+        }
+        let active = pipeline.active.keys().filter_map(row);
+        active
+            .filter(|run| run.quota_status == RunQuotaStatus::Queued)
+            .map(|run| run.number)
+            .collect()
+    }
+
+    pub(super) fn admit_counted(&mut self, runs: Vec<RunNo>, entry: EntryContext) {
+        for run in runs {
+            if let Some(slot) = self.runs.slot(run) {
+                self.runs.set_quota_status(slot, RunQuotaStatus::Counted);
+                self.admit(slot, entry);
+            }
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Fair share: which namespace gets the next free slot (decision 0086).
+//!
+//! A namespace's *share* is the largest fraction that it holds of any resource, divided by its
+//! weight. The next slot goes to a namespace that is less than one step ahead of every other.
+//! Among those, it goes to the one with the smallest *lead*, which is its share summed over the time
+//! in which others waited. So many slots are divided by weight at every moment, and a few over time.
+
+use dagmar_common::graph::{GPUS, MEMORY, amount_of};
+use dagmar_common::ids::Fence;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::time::LogTime;
+
+use super::quota::{Allocation, QuotaResource};
+use super::{Scheduler, WaitingClasses};
+use crate::state::State;
+
+/// The share of a namespace of weight 1 that holds all of a resource.
+const WHOLE_SHARE: u128 = 1 << 48;
+
+/// What a namespace holds, and has held. Only namespaces with leases or ready trials have one, so
+/// a namespace that was idle has neither credit nor debt.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Account {
+    /// What its live leases have requested, including prefetched ones.
+    pub used: Allocation,
+    pub leases: u64,
+    pub lead: u128,
+    /// By how much the lead grows in each microsecond.
+    pub lead_rate: u128,
+    pub last_fence: u64,
+    /// The class for one of whose trials quota is set aside.
+    pub quota_reserved_for: Option<u32>,
+}
+
+/// What the connected workers offer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ClusterCapacity {
+    resources: Allocation,
+    /// Steps that request very little exhaust these before any resource.
+    leases: u64,
+}
+
+/// The share of a namespace now, and once its next step has started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Standing {
+    share: u128,
+    next_share: u128,
+}
+
+impl Scheduler {
+    pub fn account(&self, namespace: &Namespace) -> Account {
+        self.accounts.get(namespace).copied().unwrap_or_default()
+    }
+
+    pub(super) fn account_mut(&mut self, namespace: &Namespace) -> &mut Account {
+        self.accounts.entry(namespace.clone()).or_default()
+    }
+
+    /// Counts a live lease in its pool and its namespace.
+    pub fn add_lease(&mut self, class: u32, fence: Fence) {
+        self.take_slot(class, fence);
+        let class = &self.classes[class as usize];
+        let account = self.accounts.entry(class.namespace.clone()).or_default();
+        account.used = account.used.plus(class.allocation());
+        account.leases += 1;
+        account.last_fence = fence.0;
+    }
+
+    pub fn remove_lease(&mut self, class: u32, fence: Fence) {
+        self.release_slot(class, fence);
+        let class = &self.classes[class as usize];
+        if let Some(account) = self.accounts.get_mut(&class.namespace) {
+            account.used = account.used.minus(class.allocation());
+            account.leases -= 1;
+        }
+    }
+
+    /// Opens and closes accounts, and adds the time since the last entry to their leads.
+    pub(super) fn update_accounts(&mut self, waiting: &WaitingClasses, now: LogTime) {
+        let elapsed = u128::from(now.0 - std::mem::replace(&mut self.accounted_until, now).0);
+        self.accounts.retain(|namespace, account| {
+            let rate = std::mem::take(&mut account.lead_rate);
+            account.lead = account.lead.saturating_add(rate.saturating_mul(elapsed));
+            let is_waiting = waiting.contains_key(namespace);
+            account.quota_reserved_for.take_if(|_| !is_waiting);
+            account.leases > 0 || is_waiting
+        });
+        for namespace in waiting.keys() {
+            self.account_mut(namespace);
+        }
+    }
+
+    /// The position of the contender whose turn it is.
+    pub(super) fn next_turn<'a>(
+        &self,
+        contenders: impl Iterator<Item = (&'a Namespace, Standing)> + Clone,
+    ) -> Option<usize> {
+        let level = contenders.clone().map(|(_, standing)| standing.next_share).min()?;
+        let eligible = contenders.enumerate().filter(|(_, (_, standing))| standing.share < level);
+        let first = eligible.min_by_key(|(_, (namespace, _))| {
+            let account = self.account(namespace);
+            (account.lead, account.last_fence)
+        });
+        first.map(|(index, _)| index)
+    }
+
+    /// Keeps the leads of the namespaces that have competed for a slot relative to the smallest,
+    /// so that a newcomer starts level with that one.
+    pub(super) fn rebase_leads<'a>(
+        &mut self,
+        contenders: impl Iterator<Item = &'a Namespace> + Clone,
+    ) {
+        let smallest = contenders.clone().map(|it| self.account(it).lead).min().unwrap_or(0);
+        contenders.for_each(|namespace| self.account_mut(namespace).lead -= smallest);
+    }
+}
+
+impl State {
+    pub(super) fn cluster_capacity(&self) -> ClusterCapacity {
+        let mut capacity = ClusterCapacity::default();
+        for worker in self.workers.rows.iter().filter(|it| it.is_ready(self.leader_epoch)) {
+            capacity.leases += u64::from(self.ruleset.worker_leases);
+            capacity.resources = capacity.resources.plus(Allocation {
+                cpu_millis: worker.cpu_millis.into(),
+                gpus: amount_of(&worker.resources, GPUS),
+                memory: amount_of(&worker.resources, MEMORY),
+            });
+        }
+        capacity
+    }
+
+    /// `claimed` counts as if the namespace held it.
+    pub(super) fn standing(
+        &self,
+        namespace: &Namespace,
+        claimed: Allocation,
+        next_step: Allocation,
+        capacity: ClusterCapacity,
+    ) -> Standing {
+        let Account { used, leases, .. } = self.scheduler.account(namespace);
+        let used = used.plus(claimed);
+        let share = self.share(namespace, used, leases, capacity);
+        let next_share = self.share(namespace, used.plus(next_step), leases + 1, capacity);
+        Standing { share, next_share: next_share.max(share + 1) }
+    }
+
+    /// Makes the lead of each namespace grow until the next entry if another one waits.
+    pub(super) fn set_lead_rates(&mut self, waiting: &WaitingClasses, capacity: ClusterCapacity) {
+        let blocked = waiting.iter().filter(|(_, it)| self.startable(it).next().is_some());
+        let blocked: Vec<&Namespace> = blocked.map(|(namespace, _)| namespace).collect();
+        let mut accounts = std::mem::take(&mut self.scheduler.accounts);
+        for (namespace, account) in &mut accounts {
+            if blocked.iter().any(|other| *other != namespace) {
+                account.lead_rate = self.share(namespace, account.used, account.leases, capacity);
+            }
+        }
+        self.scheduler.accounts = accounts;
+    }
+
+    fn share(
+        &self,
+        namespace: &Namespace,
+        used: Allocation,
+        leases: u64,
+        capacity: ClusterCapacity,
+    ) -> u128 {
+        let fraction = |part: u64, whole: u64| {
+            (u128::from(part) * WHOLE_SHARE).checked_div(whole.into()).unwrap_or(0)
+        };
+        let fractions =
+            QuotaResource::ALL.map(|it| fraction(used.of(it), capacity.resources.of(it)));
+        let dominant = fractions.into_iter().fold(fraction(leases, capacity.leases), u128::max);
+        dominant / u128::from(self.namespaces.weight(namespace))
+    }
+}

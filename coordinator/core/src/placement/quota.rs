@@ -1,0 +1,152 @@
+//! Quotas on resources: what the leases of a namespace may request at once.
+
+use dagmar_common::namespace::{Namespace, Quota};
+use dagmar_common::time::LogTime;
+
+use crate::state::State;
+
+/// A resource that quotas limit and that namespaces share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaResource {
+    Cpus,
+    Gpus,
+    Memory,
+}
+
+/// An amount of each [`QuotaResource`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allocation {
+    pub cpu_millis: u64,
+    pub gpus: u64,
+    /// In bytes.
+    pub memory: u64,
+}
+
+/// One quota, and what a step needs of it. Amounts have the units of an [`Allocation`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuotaUsage {
+    pub namespace: Namespace,
+    pub resource: QuotaResource,
+    pub limit: u64,
+    pub used: u64,
+    /// Set aside for a step that has waited longer.
+    pub reserved: u64,
+    pub needed: u64,
+}
+
+impl QuotaResource {
+    pub const ALL: [QuotaResource; 3] = [Self::Cpus, Self::Gpus, Self::Memory];
+
+    pub fn limit(self, quota: &Quota) -> Option<u64> {
+        match self {
+            Self::Cpus => quota.cpu_millis,
+            Self::Gpus => quota.gpus,
+            Self::Memory => quota.memory,
+        }
+    }
+}
+
+impl Allocation {
+    pub fn of(self, resource: QuotaResource) -> u64 {
+        match resource {
+            QuotaResource::Cpus => self.cpu_millis,
+            QuotaResource::Gpus => self.gpus,
+            QuotaResource::Memory => self.memory,
+        }
+    }
+
+    pub(crate) fn plus(self, other: Allocation) -> Allocation {
+        self.combine(other, u64::saturating_add)
+    }
+
+    pub(crate) fn minus(self, other: Allocation) -> Allocation {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    pub(crate) fn times(self, count: u64) -> Allocation {
+        self.combine(self, |amount, _| amount.saturating_mul(count))
+    }
+
+    fn combine(self, other: Allocation, operation: impl Fn(u64, u64) -> u64) -> Allocation {
+        Allocation {
+            cpu_millis: operation(self.cpu_millis, other.cpu_millis),
+            gpus: operation(self.gpus, other.gpus),
+            memory: operation(self.memory, other.memory),
+        }
+    }
+}
+
+impl QuotaUsage {
+    /// Whether the step exceeds the quota by itself.
+    pub fn is_too_small(&self) -> bool {
+        self.needed > self.limit
+    }
+
+    fn free(&self) -> u64 {
+        self.limit.saturating_sub(self.used).saturating_sub(self.reserved)
+    }
+}
+
+impl State {
+    /// Whether a trial of the class lacks nothing but a worker.
+    pub(crate) fn may_lease(&self, class: u32) -> bool {
+        self.scheduler.has_slot(class) && self.quota_slots(class, Allocation::default()) > 0
+    }
+
+    /// The number of further trials of the class that its quota allows, after `planned`.
+    pub(crate) fn quota_slots(&self, class: u32, planned: Allocation) -> u64 {
+        let slots = self
+            .quotas_of(class)
+            .map(|quota| quota.free().saturating_sub(planned.of(quota.resource)) / quota.needed);
+        slots.min().unwrap_or(u64::MAX)
+    }
+
+    /// The quota that allows no further trial of the class; preferably one that never will.
+    pub(crate) fn exhausted_quota(&self, class: u32) -> Option<QuotaUsage> {
+        let exhausted = self.quotas_of(class).filter(|quota| quota.free() < quota.needed);
+        exhausted.min_by_key(|quota| !quota.is_too_small())
+    }
+
+    /// The quotas on the resources that the class needs.
+    pub(crate) fn quotas_of(&self, number: u32) -> impl Iterator<Item = QuotaUsage> {
+        let classes = &self.scheduler.classes;
+        let class = &classes[number as usize];
+        let quota = self.namespaces.quota(&class.namespace);
+        QuotaResource::ALL.into_iter().filter_map(move |resource| {
+            let (limit, needed) = (resource.limit(&quota)?, class.allocation().of(resource));
+            let account = self.scheduler.account(&class.namespace);
+            let reserved = account.quota_reserved_for.filter(|other| *other != number);
+            (needed > 0).then(|| QuotaUsage {
+                namespace: class.namespace.clone(),
+                resource,
+                limit,
+                used: account.used.of(resource),
+                reserved: reserved.map_or(0, |it| classes[it as usize].allocation().of(resource)),
+                needed,
+            })
+        })
+    }
+
+    /// Sets quota aside for the one among a namespace's `waiting` classes that has waited too long
+    /// for it. Otherwise smaller steps would use up whatever becomes free.
+    pub(super) fn reserve_quota(&mut self, namespace: &Namespace, waiting: &[u32], now: LogTime) {
+        let class = |number: u32| &self.scheduler.classes[number as usize];
+        let previous = self.scheduler.account(namespace).quota_reserved_for;
+        let is_overdue = |number: &u32| {
+            let class = class(*number);
+            !class.waiting.is_empty()
+                && now >= class.blocked_since + self.ruleset.reserve_after
+                && self
+                    .exhausted_quota(*number)
+                    .map_or(previous == Some(*number), |quota| !quota.is_too_small())
+                && self.workers.rows.iter().any(|worker| self.is_usable(worker, class))
+        };
+        let next = previous.filter(is_overdue).or_else(|| {
+            waiting.iter().copied().filter(is_overdue).min_by_key(|it| class(*it).blocked_since)
+        });
+        if next != previous {
+            self.scheduler.account_mut(namespace).quota_reserved_for = next;
+            self.scheduler.is_unfinished = true;
+        }
+    }
+}

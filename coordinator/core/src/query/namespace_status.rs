@@ -1,0 +1,52 @@
+//! What each namespace uses, and what it waits for.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::namespace::{Namespace, NamespaceSettings};
+
+use crate::placement::quota::Allocation;
+use crate::state::State;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamespaceStatus {
+    pub namespace: Namespace,
+    pub settings: NamespaceSettings,
+    /// What its running steps have requested.
+    pub used: Allocation,
+    /// The runs that count towards its quota.
+    pub runs: u64,
+    /// The runs that wait for its quota.
+    pub queued_runs: u64,
+    /// The steps that are ready and have not started.
+    pub waiting_steps: u64,
+}
+
+impl State {
+    /// All namespaces, by name.
+    pub fn namespace_statuses(&self) -> Vec<NamespaceStatus> {
+        let status = |(namespace, settings): (&Namespace, &NamespaceSettings)| {
+            let runs = self.runs.quotas.get(namespace);
+            NamespaceStatus {
+                namespace: namespace.clone(),
+                settings: settings.clone(),
+                used: self.scheduler.account(namespace).used,
+                runs: runs.map_or(0, |runs| runs.counted.len() as u64),
+                queued_runs: runs.map_or(0, |runs| runs.queued.len() as u64),
+                waiting_steps: 0,
+            }
+        };
+        let mut all: BTreeMap<_, _> =
+            self.namespaces.settings.iter().map(|it| (it.0, status(it))).collect();
+        for (_, run) in self.runs.live() {
+            let Some(status) = all.get_mut(&run.namespace) else { continue };
+            status.waiting_steps += run.queues.iter().map(|it| u64::from(it.len)).sum::<u64>();
+        }
+        for (_, lease) in self.workers.rows.iter().flat_map(|worker| self.prefetched(worker)) {
+            let class = &self.scheduler.classes[lease.class as usize];
+            let Some(status) = all.get_mut(&class.namespace) else { continue };
+            status.used = status.used.minus(class.allocation());
+            status.waiting_steps += 1;
+        }
+        all.into_values().collect()
+    }
+}

@@ -1,0 +1,55 @@
+//! The runs that count towards the quota of each namespace, and those that wait for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::ids::RunNo;
+use dagmar_common::namespace::Namespace;
+
+use super::RunTable;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RunQuotaStatus {
+    /// The run has ended, waits for its deployed pipeline, or is the child of another run.
+    Uncounted,
+    Queued,
+    Counted,
+}
+
+/// The runs of one namespace by their [`RunQuotaStatus`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuotaRuns {
+    pub counted: BTreeSet<RunNo>,
+    pub queued: BTreeSet<RunNo>,
+}
+
+/// Has only namespaces with such runs.
+pub(crate) type RunQuotas = BTreeMap<Namespace, QuotaRuns>;
+
+impl RunTable {
+    pub fn set_quota_status(&mut self, slot: u32, status: RunQuotaStatus) {
+        let run = self.get_mut(slot);
+        run.quota_status = status;
+        let (namespace, number) = (run.namespace.clone(), run.number);
+        index(&mut self.quotas, &namespace, number, status);
+    }
+
+    /// Derives the index from the rows.
+    pub fn count_quotas(&self) -> RunQuotas {
+        let mut quotas = RunQuotas::new();
+        for (_, run) in self.live() {
+            index(&mut quotas, &run.namespace, run.number, run.quota_status);
+        }
+        quotas
+    }
+}
+
+fn index(quotas: &mut RunQuotas, namespace: &Namespace, run: RunNo, status: RunQuotaStatus) {
+    let QuotaRuns { counted, queued } = quotas.entry(namespace.clone()).or_default();
+    counted.remove(&run);
+    queued.remove(&run);
+    counted.extend((status == RunQuotaStatus::Counted).then_some(run));
+    queued.extend((status == RunQuotaStatus::Queued).then_some(run));
+    if counted.is_empty() && queued.is_empty() {
+        quotas.remove(namespace);
+    }
+}

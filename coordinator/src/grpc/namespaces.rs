@@ -1,0 +1,145 @@
+//! `dagmar.v1.NamespaceService`: creates, lists, changes and removes namespaces.
+
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::member::Role;
+use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSettings, WEIGHT_MAX};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceRefusal, NamespaceSetting};
+use dagmar_coordinator_core::query::NamespaceStatus;
+use dagmar_proto::convert::to_status;
+use dagmar_proto::v1;
+use dagmar_proto::v1::namespace_service_server::{NamespaceService, NamespaceServiceServer};
+use tonic::{Request, Response, Status};
+
+use super::handlers::blocking;
+use crate::auth::caller::Caller;
+use crate::live_runs::{LiveRuns, check_reply};
+
+pub struct NamespaceGrpc {
+    live: Arc<LiveRuns>,
+}
+
+impl NamespaceGrpc {
+    pub fn server(live: LiveRuns) -> NamespaceServiceServer<NamespaceGrpc> {
+        NamespaceServiceServer::new(NamespaceGrpc { live: Arc::new(live) })
+    }
+
+    async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Status> {
+        let propose = move |live: &LiveRuns| {
+            let namespace = Namespace::parse(&name)?;
+            check_reply(live.propose_once(Command::Namespace { namespace, change })?)
+        };
+        blocking(&self.live, propose).await
+    }
+}
+
+#[tonic::async_trait]
+impl NamespaceService for NamespaceGrpc {
+    async fn create_namespace(
+        &self,
+        request: Request<v1::CreateNamespaceRequest>,
+    ) -> Result<Response<v1::CreateNamespaceResponse>, Status> {
+        let v1::CreateNamespaceRequest { name, settings } = request.into_inner();
+        self.change(name, NamespaceChange::Create(parse_settings(settings)?)).await?;
+        Ok(Response::new(v1::CreateNamespaceResponse {}))
+    }
+
+    async fn list_namespaces(
+        &self,
+        request: Request<v1::ListNamespacesRequest>,
+    ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let read = |state: &State, _| state.namespace_statuses();
+        let all = blocking(&self.live, move |live| live.read_workers(read)).await?;
+        let visible =
+            all.into_iter().filter_map(|it| Some(summary(caller.role_in(&it.namespace)?, it)));
+        Ok(Response::new(v1::ListNamespacesResponse { namespaces: visible.collect() }))
+    }
+
+    async fn update_namespace(
+        &self,
+        request: Request<v1::UpdateNamespaceRequest>,
+    ) -> Result<Response<v1::UpdateNamespaceResponse>, Status> {
+        let v1::UpdateNamespaceRequest { name, settings } = request.into_inner();
+        self.change(name, NamespaceChange::Update(parse_settings(settings)?)).await?;
+        Ok(Response::new(v1::UpdateNamespaceResponse {}))
+    }
+
+    async fn remove_namespace(
+        &self,
+        request: Request<v1::RemoveNamespaceRequest>,
+    ) -> Result<Response<v1::RemoveNamespaceResponse>, Status> {
+        self.change(request.into_inner().name, NamespaceChange::Remove).await?;
+        Ok(Response::new(v1::RemoveNamespaceResponse {}))
+    }
+}
+
+fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<NamespaceSetting>, Status> {
+    let v1::NamespaceChanges { description, weight, cpu_millis, gpus, memory_bytes, runs } =
+        changes.unwrap_or_default();
+    let invalid = |message: String| Err(to_status(&Error::new(Code::Usage, message)));
+    if weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
+        return invalid(format!("the weight must be between 1 and {WEIGHT_MAX}"));
+    }
+    if description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {
+        return invalid(format!("the description must be at most {DESCRIPTION_BYTES_MAX} bytes"));
+    }
+    let settings = [
+        description.map(NamespaceSetting::Description),
+        weight.map(NamespaceSetting::Weight),
+        cpu_millis.map(|quota| NamespaceSetting::CpuMillis(quota.limit)),
+        gpus.map(|quota| NamespaceSetting::Gpus(quota.limit)),
+        memory_bytes.map(|quota| NamespaceSetting::Memory(quota.limit)),
+        runs.map(|quota| NamespaceSetting::LiveRuns(quota.limit)),
+    ];
+    Ok(settings.into_iter().flatten().collect())
+}
+
+fn summary(role: Role, status: NamespaceStatus) -> v1::NamespaceSummary {
+    let NamespaceSettings { description, weight, quota } = status.settings;
+    v1::NamespaceSummary {
+        name: status.namespace.to_string(),
+        description,
+        role: role.to_string(),
+        weight,
+        quota: Some(v1::NamespaceQuota {
+            cpu_millis: quota.cpu_millis,
+            gpus: quota.gpus,
+            memory_bytes: quota.memory,
+            runs: quota.live_runs,
+        }),
+        usage: Some(v1::NamespaceUsage {
+            cpu_millis: status.used.cpu_millis,
+            gpus: status.used.gpus,
+            memory_bytes: status.used.memory,
+            runs: status.runs,
+            queued_runs: status.queued_runs,
+            waiting_steps: status.waiting_steps,
+        }),
+    }
+}
+
+pub(crate) fn refusal_error(namespace: &Namespace, reason: NamespaceRefusal) -> Error {
+    let error = |code, problem: &str| Error::new(code, format!("namespace {namespace} {problem}"));
+    match reason {
+        NamespaceRefusal::Exists => error(Code::RunIdTaken, "already exists")
+            .with_help(format!("dagmar namespace set {namespace} --help")),
+        NamespaceRefusal::WasRemoved => {
+            error(Code::RunIdTaken, "was removed, and its name cannot be used again")
+                .with_detail("a new namespace would inherit whatever is still granted to this name")
+                .with_help("choose another name")
+        }
+        NamespaceRefusal::NotFound => {
+            error(Code::NotFound, "not found").with_help("dagmar namespace ls")
+        }
+        NamespaceRefusal::IsDefault => error(Code::Usage, "cannot be removed")
+            .with_help("dagmar namespace set default --runs 0    keeps its runs from starting"),
+        NamespaceRefusal::NotEmpty => error(Code::StillRunning, "is not empty")
+            .with_detail("remove its runs and its deployed pipelines first")
+            .with_help(format!("dagmar ls --all --namespace {namespace}"))
+            .with_help(format!("dagmar pipeline ls --namespace {namespace}")),
+    }
+}
