@@ -1,5 +1,6 @@
 //! Placement: the workers on which a task may run, and its priority in the queue.
 
+use crate::namespace::{Namespace, NamespaceSet};
 use crate::limits::PLACEMENT_ENTRIES_MAX;
 use crate::time::Span;
 
@@ -14,6 +15,11 @@ pub const LIFETIME: &str = "time left";
 /// A wildcard for every resource or label that a worker does not list. The worker of a local run
 /// has both, because there is no other machine to choose.
 pub const PLACEMENT_WILDCARD: &str = "*";
+
+/// The value of a secret's label that tasks require.
+const PROVIDED: &str = "yes";
+/// Starts the value of a label whose secret is not just for `default`: `for:*` or `for:etl+ml`.
+const GRANT_PREFIX: &str = "for:";
 
 /// Where a worker provides a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +36,30 @@ impl SecretLocation {
     pub fn label(self, name: &str) -> Option<(String, String)> {
         let key = format!("{}{name}", self.label_prefix());
         let is_name = is_resource_name(&key) && !name.contains('/') && !name.starts_with('.');
-        is_name.then(|| (key, "yes".to_owned()))
+        is_name.then(|| (key, PROVIDED.to_owned()))
+    }
+
+    /// The label of a worker that provides this secret to these namespaces.
+    pub fn granted_label(self, name: &str, to: &NamespaceSet) -> Option<(String, String)> {
+        let (key, provided) = self.label(name)?;
+        let value = match to {
+            NamespaceSet::All => format!("{GRANT_PREFIX}*"),
+            NamespaceSet::Only(names) if names.iter().all(Namespace::is_default) => provided,
+            NamespaceSet::Only(_) => format!("{GRANT_PREFIX}{}", to.to_field().join("+")),
+        };
+        Some((key, value))
+    }
+
+    /// The value of any label of a worker as a namespace sees it. None for a secret that is not
+    /// granted to the namespace.
+    pub fn label_in<'a>(namespace: &Namespace, key: &str, value: &'a str) -> Option<&'a str> {
+        if Self::from_label(key).is_none() {
+            return Some(value);
+        }
+        let Some(names) = value.strip_prefix(GRANT_PREFIX) else {
+            return namespace.is_default().then_some(value);
+        };
+        names.split('+').any(|name| name == "*" || name == namespace.as_str()).then_some(PROVIDED)
     }
 
     /// The location and the name of the secret for which a label stands.
