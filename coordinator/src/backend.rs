@@ -144,7 +144,7 @@ impl RunBackend for ClusterBackend {
     }
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
-        self.live.workers().map(Some)
+        self.live.workers_of(dagmar_common::namespace::Namespace::is_default).map(Some)
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {

@@ -20,6 +20,7 @@ mod sdk;
 mod security;
 mod service;
 mod support;
+mod teams;
 mod tidy;
 mod ui;
 mod worker;

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use dagmar_common::graph::SecretLocation;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_bytes;
 use dagmar_proto::convert::enforcement_from_wire;
 use dagmar_proto::v1;
@@ -41,7 +42,13 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         let reason = worker.unhealthy_reason.as_ref()?;
         Some(format!("{} is unhealthy: {}", escaped(&worker.name), escaped(reason)))
     });
-    table.lines(screen).into_iter().chain(reasons).collect()
+    // A worker that cannot separate namespaces serves only `default`, which one team need not know.
+    let dedicated = workers
+        .iter()
+        .filter(|it| it.namespaces.iter().any(|name| name != Namespace::DEFAULT.as_str()));
+    let dedicated = dedicated
+        .map(|it| escaped(&format!("{} is dedicated to {}", it.name, it.namespaces.join(", "))));
+    table.lines(screen).into_iter().chain(dedicated).chain(reasons).collect()
 }
 
 /// `gpus 1/2  memory 4.0 GB/16.0 GB`
@@ -114,6 +121,7 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
         "resources_used": amounts(&worker.resources_used),
         "enforcement": enforcement_from_wire(worker.enforcement).label(),
         "labels": labels,
+        "namespaces": worker.namespaces,
         "version": worker.binary_version,
     })
 }

@@ -1,7 +1,7 @@
 //! Placement: the workers on which a task may run, and its priority in the queue.
 
-use crate::namespace::{Namespace, NamespaceSet};
 use crate::limits::PLACEMENT_ENTRIES_MAX;
+use crate::namespace::{Namespace, NamespaceSet};
 use crate::time::Span;
 
 /// The name of the resource that counts bytes of memory.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{LIFETIME, Placement, SecretLocation};
 use dagmar_common::ids::WorkerId;
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -56,11 +56,22 @@ impl WorkerAdminGrpc {
 }
 
 impl LiveRuns {
-    /// The workers that serve a namespace of the caller.
-    pub(crate) fn workers(&self, caller: Caller) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_workers(move |state: &State, now| {
+    fn all_workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        self.read_workers(|state: &State, now| {
             let members = state.workers().filter(|worker| !worker.is_removed);
-            members.filter_map(|worker| summary_for(&caller, state, &worker, now)).collect()
+            members.map(|worker| summary(&worker, now)).collect()
+        })
+    }
+
+    /// The workers of some namespaces, without anything that concerns the others.
+    pub(crate) fn workers_of(
+        &self,
+        is_visible: impl Fn(&Namespace) -> bool + Send + 'static,
+    ) -> Result<Vec<v1::WorkerSummary>, Error> {
+        self.read_workers(move |state: &State, now| {
+            let visible: Vec<_> = state.namespaces().names().filter(|it| is_visible(it)).collect();
+            let members = state.workers().filter(|worker| !worker.is_removed);
+            members.filter_map(|worker| summary_within(&visible, state, &worker, now)).collect()
         })
     }
 }
@@ -72,7 +83,11 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let workers = blocking(&self.live, |live| live.workers(caller)).await?;
+        let list = move |live: &LiveRuns| match caller.cluster_role() {
+            Some(_) => live.all_workers(),
+            None => live.workers_of(move |namespace| caller.role_in(namespace).is_some()),
+        };
+        let workers = blocking(&self.live, list).await?;
         Ok(Response::new(v1::ListWorkersResponse { workers }))
     }
 
@@ -138,28 +153,27 @@ fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
     }
 }
 
-/// What a caller may know of a worker; None if it serves only other namespaces.
-fn summary_for(
-    caller: &Caller,
+/// What these namespaces may know of a worker; None if it serves only others.
+fn summary_within(
+    visible: &[&Namespace],
     state: &State,
     worker: &WorkerView<'_>,
     now: LogTime,
 ) -> Option<v1::WorkerSummary> {
+    let served: Vec<_> = visible.iter().filter(|it| worker.namespaces.contains(it)).collect();
+    let label = |(key, value): &(String, String)| {
+        let value = served.iter().find_map(|it| SecretLocation::label_in(it, key, value))?;
+        Some(v1::Label { key: key.clone(), value: value.to_owned() })
+    };
     let mut summary = summary(worker, now);
-    if caller.cluster_role().is_some() {
-        return Some(summary);
-    }
-    let served = state.namespaces().names().filter(|it| worker.namespaces.contains(it));
-    let visible: Vec<_> = served.filter(|it| caller.role_in(it).is_some()).collect();
+    summary.labels = worker.labels.iter().filter_map(label).collect();
     if *worker.namespaces != NamespaceSet::All {
-        summary.namespaces = visible.iter().map(ToString::to_string).collect();
+        summary.namespaces = served.iter().map(ToString::to_string).collect();
     }
-    // `why` tells a namespace which workers lack its own secrets.
-    summary.labels.retain(|label| SecretLocation::from_label(&label.key).is_none());
     if let Some(reason) = &mut summary.unhealthy_reason {
         *reason = state.redact_fault(worker.namespaces, reason).to_owned();
     }
-    (!visible.is_empty()).then_some(summary)
+    (!served.is_empty()).then_some(summary)
 }
 
 fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {

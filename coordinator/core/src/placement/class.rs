@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{ExecutionGuarantees, GPUS, MEMORY, Placement, Resources, amount_of};
+use dagmar_common::graph::{
+    ExecutionGuarantees, GPUS, LIFETIME, MEMORY, PLACEMENT_WILDCARD, Placement, Resources,
+    SecretLocation, amount_of, label_of,
+};
 use dagmar_common::ids::{RunNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
@@ -89,7 +92,23 @@ impl SchedulingClass {
     pub fn fits(&self, worker: &WorkerRow) -> bool {
         worker.namespaces.contains(&self.namespace)
             && self.cpu_millis() <= worker.cpu_millis
-            && self.placement.fits(&worker.resources, &worker.labels)
+            && self
+                .placement
+                .amounts
+                .iter()
+                .all(|(name, it)| amount_of(&worker.resources, name) >= *it)
+            && self.mismatched_label(worker).is_none()
+    }
+
+    /// The first required label that a worker lacks, with the value that the namespace sees instead.
+    pub fn mismatched_label<'w>(&self, worker: &'w WorkerRow) -> Option<(&str, Option<&'w str>)> {
+        let mut labels = self.placement.requires.iter().filter(|(key, _)| key != LIFETIME);
+        labels.find_map(|(key, required)| {
+            let found = label_of(&worker.labels, key)
+                .and_then(|value| SecretLocation::label_in(&self.namespace, key, value));
+            let is_match = found.is_some_and(|it| it == required || it == PLACEMENT_WILDCARD);
+            (!is_match).then_some((key.as_str(), found))
+        })
     }
 
     /// Whether the worker's remaining lifetime covers the time limit of a trial that starts now.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
+use dagmar_common::graph::{NodeKind, Placement, amount_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
@@ -511,7 +511,7 @@ pub(super) fn unschedulable_reason(
 
 /// Why a worker cannot run a trial of this class even when idle; None if it can.
 fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<UnschedulableReason> {
-    let Placement { amounts, requires, .. } = &class.placement;
+    let amounts = &class.placement.amounts;
     if class.cpu_millis() > worker.cpu_millis {
         return Some(UnschedulableReason::InsufficientCpu { cpu_millis: worker.cpu_millis });
     }
@@ -522,14 +522,11 @@ fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<Unsch
             amount: amount(name),
         });
     }
-    let is_mismatch = |(key, value): &&(String, String)| {
-        let required =
-            Placement { requires: vec![(key.clone(), value.clone())], ..Placement::default() };
-        !required.allows(&worker.labels)
-    };
-    let (key, _) = requires.iter().find(is_mismatch)?;
-    let value = label_of(&worker.labels, key).map(str::to_owned);
-    Some(UnschedulableReason::LabelMismatch { key: key.clone(), value })
+    let (key, value) = class.mismatched_label(worker)?;
+    Some(UnschedulableReason::LabelMismatch {
+        key: key.to_owned(),
+        value: value.map(str::to_owned),
+    })
 }
 
 impl UnschedulableReason {

@@ -33,6 +33,7 @@ use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
     ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
 };
+use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
 use crate::tests::harness::{Harness, WORKER, hello};
@@ -92,6 +93,10 @@ fn run_commands() -> Vec<Command> {
         Command::Import(Box::new(ImportRun { submit, generation: 3, steps })),
         Command::Cancel { request, run: run.clone(), reason: "r".into() },
         Command::Pause { request, run: run.clone(), by: Some("anna".to_owned()) },
+        Command::Namespace {
+            namespace: "ml".parse().unwrap(),
+            change: NamespaceChange::Create(vec![NamespaceSetting::Gpus(Some(4))]),
+        },
         Command::RetryStep(RetryStep { request, run: run.clone(), path: "map.3".to_owned() }),
         Command::Archived { runs: vec![RunNo(5)] },
     ];

@@ -12,12 +12,14 @@ use dagmar_common::time::{Span, WallTime};
 
 use super::builder::{graph, task};
 use super::harness::{Harness, snapshot};
+use super::waits::{child_request, child_step, submit_child};
 use crate::command::{Command, HistoryLookup, Payload, SubmitRun};
 use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, DueRun, Launch,
     MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
 };
 use crate::effect::{Refusal, Reply};
+use crate::namespaces::NamespaceSetting;
 use crate::{State, stored};
 
 const HARNESS_START: WallTime = WallTime(1_700_000_000_000_000);
@@ -728,4 +730,32 @@ fn the_latest_success_outlasts_later_runs_and_versions() {
     assert_eq!((backlog.runs, backlog.oldest_end), (2, Some(utc(10, 0, 5))));
     let backlog = cluster.harness.state.archive_backlog(|id| id.as_str() == run);
     assert_eq!((backlog.runs, backlog.oldest_end), (1, Some(utc(10, 1, 0))));
+}
+
+#[test]
+fn a_scheduled_run_waits_for_the_run_quota() {
+    let mut cluster = Cluster::with(&[("etl", daily().schedule("0 6 * * *", None))]);
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
+    let started = [10, 11].map(|day| cluster.launch_at(utc(day, 6, 0))).concat();
+    assert_eq!((started.len(), cluster.running().len()), (2, 0));
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
+    for run in started {
+        assert_eq!(cluster.running(), [&*run]);
+        cluster.succeed(&run);
+    }
+}
+
+#[test]
+fn a_parent_that_holds_the_run_quota_does_not_block_its_child() {
+    let mut cluster = Cluster::with(&[("report", plain().max_runs(1))]);
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
+    let parent = cluster.harness.submit(&graph(&[child_step()]), &[("target", "prod")]);
+    // This run has the pipeline's only slot, and waits for the parent's.
+    cluster.start("report", None);
+    assert_eq!(cluster.running(), NOTHING);
+    let harness = &mut cluster.harness;
+    let link = child_request(harness, parent).unwrap().parent;
+    submit_child(harness, &graph(&[task("x")]), &link).unwrap();
+    harness.run_to_end(&[], &[]);
+    assert_eq!(harness.run_result(parent), "run ✓");
 }

@@ -12,9 +12,11 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
 use super::harness::{Harness, WORKER, hello, outcome, snapshot};
+use super::quotas::{context_in, named};
 use crate::State;
 use crate::command::{Command, CommandBatch, LogPosition, Payload, StagedPart};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
+use crate::namespaces::NamespaceChange;
 
 /// Nodes of a large graph; the benchmarks use a million, this unoptimised build fewer.
 const LARGE_GRAPH_NODES: u32 = 200_000;
@@ -318,4 +320,25 @@ fn an_invalid_staged_graph_is_refused_and_discarded() {
     };
     assert!(reason.contains("has the same name as another"), "{reason}");
     assert!(harness.state.staging.payloads.is_empty());
+}
+
+#[test]
+fn a_first_step_gets_the_next_slot_while_another_namespace_has_100_000_queued() {
+    let mut harness = UncheckedHarness::new(1);
+    harness.submit("wide", &wide(100_000));
+    while harness.state.has_agenda() {
+        harness.apply(vec![Command::Continue]);
+    }
+    assert_eq!(harness.state.totals().ready, 99_999);
+    let mut submit = Harness::empty().submission("first", &wide(1), &[]);
+    (submit.request, submit.context) = (RequestId(u128::MAX), context_in("ml"));
+    let change = NamespaceChange::Create(Vec::new());
+    harness.apply(vec![
+        Command::Namespace { namespace: named("ml"), change },
+        Command::Submit(submit),
+    ]);
+    let oldest = |state: &State| state.leases_of(WorkerNo(0)).next().unwrap();
+    let outcomes = vec![outcome(oldest(&harness.state), TrialStatus::Succeeded, &[])];
+    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
+    assert_eq!(harness.state.lease(oldest(&harness.state)).unwrap().run, RunNo(2));
 }

@@ -32,12 +32,12 @@ fn polled(timeout: Option<Span>) -> Graph {
     graph
 }
 
-fn child_step() -> Step {
+pub fn child_step() -> Step {
     let arguments = vec![StepArgument::Parameter { name: "to".into(), from: "target".into() }];
     wait("c", Wait::Run { pipeline: "report".to_owned(), arguments })
 }
 
-fn child_request(harness: &Harness, run: RunNo) -> Option<ChildRequest> {
+pub fn child_request(harness: &Harness, run: RunNo) -> Option<ChildRequest> {
     match harness.state.decision_request(run, 0)?.kind {
         DecisionKind::Child(request) => Some(*request),
         other => panic!("{other:?}"),
@@ -58,7 +58,7 @@ fn submit_with(harness: &mut Harness, graph: &Graph, context: &RunContext) -> Op
     }
 }
 
-fn submit_child(harness: &mut Harness, graph: &Graph, parent: &ParentRun) -> Option<RunNo> {
+pub fn submit_child(harness: &mut Harness, graph: &Graph, parent: &ParentRun) -> Option<RunNo> {
     let (pipeline, parent) = ("report".to_owned(), Some(parent.clone()));
     let deployment = Some(RunDeployment { pipeline, parent, ..RunDeployment::default() });
     submit_with(harness, graph, &RunContext { deployment, ..RunContext::default() })

@@ -1,0 +1,3 @@
+//! Several teams on one cluster.
+
+mod quotas;
