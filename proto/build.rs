@@ -4,8 +4,12 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
+use protox::prost_reflect::{
+    DescriptorPool, DynamicMessage, MethodDescriptor, ReflectMessage as _,
+};
 
 const FILES: &[&str] = &[
+    "dagmar/v1/rule.proto",
     "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
     "dagmar/v1/graph.proto",
@@ -34,8 +38,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["."])?;
     compiler.include_imports(true).include_source_info(true).open_files(FILES)?;
     // Clients without these files ask the server for them, with their comments.
-    let place = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
-    std::fs::write(place, compiler.encode_file_descriptor_set())?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    std::fs::write(out.join("rules.rs"), rule_table(&compiler.descriptor_pool())?)?;
     let mut descriptors = compiler.file_descriptor_set();
     // prost drops unknown fields, which a submitted context must not have. So the generated request
     // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
@@ -67,4 +72,43 @@ fn main() -> Result<(), Box<dyn Error>> {
         builder.extern_path(".dagmar.v1.TriggerKind", "::dagmar_common::context::TriggerKind");
     builder.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// The source of `rules::METHODS`. Fails for a method that does not say who may call it.
+fn rule_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+    let option = pool.get_extension_by_name("dagmar.v1.rule").ok_or("rule.proto is missing")?;
+    let mut rows = Vec::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let rule = method.options().get_extension(&option).into_owned();
+            let row = rule.as_message().and_then(|rule| rule_row(&method, rule));
+            rows.push(row.ok_or_else(|| {
+                format!("{} needs `option (rule)` with a scope; see rule.proto", method.full_name())
+            })?);
+        }
+    }
+    rows.sort();
+    Ok(format!("&[{}]", rows.join(",\n")))
+}
+
+fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> {
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let scope = variant(rule, "scope")?;
+    let role = variant(rule, "role").map_or("None".into(), |role| format!("Some(Role::{role})"));
+    let is_stream = method.is_client_streaming() || method.is_server_streaming();
+    let flags: String = (rule.descriptor().fields())
+        .filter_map(|it| Some(format!(", {}: {}", it.name(), rule.get_field(&it).as_bool()?)))
+        .collect();
+    Some(format!(
+        "MethodRule {{ path: {path:?}, scope: Scope::{scope}, role: {role}, \
+         is_stream: {is_stream}{flags} }}"
+    ))
+}
+
+/// The value of an enum field as Rust names it, such as `Admin` for `ROLE_ADMIN`.
+fn variant(rule: &DynamicMessage, field: &str) -> Option<String> {
+    let field = rule.descriptor().get_field_by_name(field).filter(|it| rule.has_field(it))?;
+    let value = field.kind().as_enum()?.get_value(rule.get_field(&field).as_enum_number()?)?;
+    let words = value.name().split('_').skip(1);
+    Some(words.map(|word| word[..1].to_owned() + &word[1..].to_lowercase()).collect())
 }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, at, never, select};
 use dagmar_api::{
-    CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended, new_request_id,
+    Cancellation, CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended,
+    new_request_id,
 };
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
@@ -31,7 +32,7 @@ use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, Screen, events, progress};
-use crate::session::{RunTarget, Session, default_cancel_reason, print_line, print_lines, stdout};
+use crate::session::{RunTarget, Session, print_line, print_lines, stdout};
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -297,7 +298,8 @@ fn stop(
         session.hint(&format!("cancelling {run}; press Ctrl-C again to kill its steps"));
     }
     // Recorded before the kill, so that `resume` does not start the cleanup steps again.
-    let cancelled = session.service.cancel(run, new_request_id()?, &default_cancel_reason());
+    let reason = Cancellation::by(dagmar_daemon::user::name(), "");
+    let cancelled = session.service.cancel(run, new_request_id()?, &reason);
     if kills {
         foreground.kill();
     }

@@ -338,16 +338,6 @@ pub fn print_json(json: &serde_json::Value) -> std::io::Result<()> {
     print_line(format_args!("{json:#}"))
 }
 
-/// The user's name, for the record of a pause, a cancellation or an approval.
-pub fn user_name() -> Option<String> {
-    std::env::var("USER").ok().filter(|name| !name.is_empty())
-}
-
-/// The reason that is recorded for a cancellation if the user gives none.
-pub fn default_cancel_reason() -> String {
-    user_name().map_or_else(|| "cancelled".to_owned(), |user| format!("cancelled by {user}"))
-}
-
 /// Connects to the coordinator at `on`, or by default to the one on this machine.
 pub fn connect_or_local(
     on: Option<&str>,

@@ -1,11 +1,12 @@
 //! Members of a cluster: their roles, and their names as certificates carry them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bincode::{Decode, Encode};
 
-use crate::namespace::Namespace;
+use crate::ids::WorkerId;
+use crate::namespace::{Namespace, NamespaceSet};
 
 /// The permissions of a member. Each of the first four roles includes those before it; the last two
 /// are for machines.
@@ -43,6 +44,18 @@ impl Role {
     pub fn parse(text: &str) -> Option<Self> {
         Role::ALL.into_iter().find(|role| role.as_str() == text)
     }
+
+    /// Where the role is granted unless the admin says otherwise.
+    pub fn default_scope(self) -> NamespaceSet {
+        match self {
+            Role::Viewer | Role::Submitter => NamespaceSet::single(Namespace::DEFAULT),
+            Role::Operator | Role::Admin | Role::Worker | Role::Peer => NamespaceSet::All,
+        }
+    }
+
+    pub fn is_for_machines(self) -> bool {
+        matches!(self, Role::Worker | Role::Peer)
+    }
 }
 
 impl fmt::Display for Role {
@@ -63,6 +76,67 @@ impl Grants {
     pub fn role_in(&self, namespace: &Namespace) -> Option<Role> {
         self.cluster.max(self.namespaces.get(namespace).copied())
     }
+
+    pub fn new(role: Role, scope: &NamespaceSet) -> Grants {
+        let mut grants = Grants::default();
+        grants.set(Some(role), scope);
+        grants
+    }
+
+    /// Sets or removes the cluster-wide role, or the roles in some namespaces.
+    pub fn set(&mut self, role: Option<Role>, scope: &NamespaceSet) {
+        // These sort after `Admin`, but include none of its permissions.
+        let role = role.filter(|role| !role.is_for_machines());
+        match (scope, role) {
+            (NamespaceSet::All, _) => self.cluster = role,
+            (NamespaceSet::Only(names), Some(role)) => {
+                self.namespaces.extend(names.iter().map(|name| (name.clone(), role)));
+            }
+            (NamespaceSet::Only(names), None) => {
+                self.namespaces.retain(|it, _| !names.contains(it))
+            }
+        }
+    }
+
+    pub fn highest_role(&self) -> Option<Role> {
+        self.cluster.max(self.namespaces.values().copied().max())
+    }
+}
+
+/// What the workers of a token may claim. The default allows everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct WorkerBounds {
+    pub namespaces: NamespaceSet,
+    pub labels: Option<BTreeSet<(String, String)>>,
+}
+
+macro_rules! random_id {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+        pub struct $name(pub u64);
+
+        impl $name {
+            pub fn parse(text: &str) -> Option<Self> {
+                u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map($name)
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:016x}", self.0)
+            }
+        }
+    };
+}
+
+random_id! {
+    /// Distinguishes a member from earlier ones of the same name.
+    MemberId
+}
+random_id! {
+    /// Names a token. It is not a secret.
+    TokenId
 }
 
 /// The holder of a certificate. The text form is a URI, in which certificates carry it.
@@ -70,9 +144,12 @@ impl Grants {
 pub struct MemberName {
     /// The id of the cluster's certificate authority.
     pub cluster: String,
+    /// With an `id`, a user's role is only for display: the replicated state has the current ones.
     pub role: Role,
-    /// The durable id of a worker, or the name that a user chose.
+    /// The durable id of a worker, or the name of a user.
     pub name: String,
+    /// The user, or the worker's fleet. None for coordinators, and with an external CA.
+    pub id: Option<MemberId>,
 }
 
 const SCHEME: &str = "dagmar://";
@@ -82,15 +159,31 @@ impl MemberName {
     pub fn parse(uri: &str) -> Option<MemberName> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
         let (cluster, role, name) = (parts.next()?, parts.next()?, parts.next()?);
+        let id = match parts.next() {
+            Some(id) => Some(MemberId::parse(id)?),
+            None => None,
+        };
         let is_valid = parts.next().is_none() && is_name(cluster) && is_name(name);
         let role = Role::parse(role)?;
-        is_valid.then(|| MemberName { cluster: cluster.to_owned(), role, name: name.to_owned() })
+        is_valid.then(|| MemberName {
+            cluster: cluster.to_owned(),
+            role,
+            name: name.to_owned(),
+            id,
+        })
+    }
+
+    /// None unless this is a worker.
+    pub fn worker_id(&self) -> Option<WorkerId> {
+        let id = u128::from_str_radix(&self.name, 16).ok();
+        id.filter(|_| self.role == Role::Worker).map(WorkerId)
     }
 }
 
 impl fmt::Display for MemberName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)
+        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)?;
+        self.id.map_or(Ok(()), |id| write!(f, "/{id}"))
     }
 }
 
@@ -108,7 +201,9 @@ mod tests {
     #[test]
     fn a_member_name_round_trips() {
         for role in Role::ALL {
-            let member = MemberName { cluster: "c0ffee".into(), role, name: "anna@host-1".into() };
+            let id = (role != Role::Peer).then_some(MemberId(7));
+            let member =
+                MemberName { cluster: "c0ffee".into(), role, name: "anna@host-1".into(), id };
             assert_eq!(MemberName::parse(&member.to_string()), Some(member));
         }
         for invalid in

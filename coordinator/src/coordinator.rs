@@ -185,9 +185,11 @@ fn drive<L: WorkerTransport>(
         Peers::new(roster, network, handle.clone(), log, owner.cluster)
     });
     let quarantine = handle.quarantine().clone();
+    let access = handle.access().clone();
     let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);
     let parts = DriverParts {
         member,
+        access,
         disk,
         snapshots,
         archiver,

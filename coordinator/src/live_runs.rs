@@ -315,6 +315,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         Refusal::NotAwaitingApproval => {
             Error::new(Code::NotFound, "the step is no longer waiting for approval")
         }
+        Refusal::Member(refusal) => crate::auth::members::refusal_error(refusal),
         Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
         Refusal::NotStaged | Refusal::StagingFull | Refusal::StaleHistory => {
             Error::new(Code::Busy, "too many concurrent submissions; try again later")

@@ -59,8 +59,8 @@ services:
     command:
       - |
         umask 077
-        dagmar token create worker --uses 100 --quiet >/invitation/token
-        dagmar token create admin --quiet | dagmar context add three c2 --as client --token-file -
+        dagmar token create worker --name workers --reuse --uses 100 --quiet >/invitation/token
+        dagmar token create admin --name client --reuse --quiet | dagmar context add three c2 --token-file -
     volumes: ["c2:/coordinator:ro", "invitation:/invitation", "client:/data"]
     depends_on:
       c2: {condition: service_healthy}

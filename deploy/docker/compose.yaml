@@ -25,7 +25,7 @@ services:
     # The first service with this image builds it; otherwise Compose would try to pull it.
     build: {context: ., target: worker}
     entrypoint: [sh, -c]
-    command: ["umask 077 && dagmar token create worker --uses 100 --quiet >/invitation/token"]
+    command: ["umask 077 && dagmar token create worker --name workers --reuse --uses 100 --quiet >/invitation/token"]
     volumes: ["coordinator:/coordinator:ro", "invitation:/invitation"]
     depends_on:
       coordinator: {condition: service_healthy}

@@ -2,6 +2,7 @@
 
 pub mod convert;
 pub mod json;
+pub mod rules;
 
 use std::sync::LazyLock;
 

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id};
+use dagmar_api::{
+    Cancellation, CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunState;
@@ -28,7 +30,7 @@ const SUFFIXES_MAX: u32 = 1_000;
 pub enum FirstCommand {
     Launch(Box<RunLaunch>),
     Resume,
-    Cancel { reason: String },
+    Cancel { reason: Cancellation },
 }
 
 /// Claims a live directory for a new run or generation, and starts it.

@@ -134,7 +134,7 @@ func (c *cluster) addresses() string {
 
 func (c *cluster) createToken(arguments ...string) (token string, err error) {
 	first := c.coordinators[0].name
-	command := []string{"ip", "netns", "exec", first, c.dagmar, "token", "create", "--quiet", "--token-file", first + "/token"}
+	command := []string{"ip", "netns", "exec", first, c.dagmar, "token", "create", "--reuse", "--quiet", "--token-file", first + "/token"}
 	err = eventually("the cluster issues a token", func() (err error) {
 		token, err = c.execute(append(command, arguments...)...)
 		return err

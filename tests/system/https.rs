@@ -283,7 +283,8 @@ fn a_coordinator_serves_a_public_certificate_beside_its_own() {
         project.read("c/address").strip_suffix('\n').map(str::to_owned)
     });
     let cluster = Cluster { project, coordinator, worker: None, address, settings: <_>::default() };
-    let join_token = |role| cluster.dagmar(&["token", "create", role, "--quiet"]).out;
+    let join_token =
+        |role| cluster.dagmar(&["token", "create", role, "--name", role, "--quiet"]).out;
     cluster.project.write("join", &join_token("worker"));
     let _worker = cluster.spawn_worker(&["--data", "w", "--token-file", "join"]);
 

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::MemberCertificate;
-use dagmar_common::member::Role;
+use dagmar_common::member::{Role, TokenId};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::auth::authority::{CertificateAuthority, JoinGrant};
+use dagmar_coordinator::auth::authority::CertificateAuthority;
+use dagmar_coordinator_core::members::NewToken;
 use dagmar_daemon::clock;
 
 use crate::support::assertions::assert_fails_with;
@@ -52,8 +53,10 @@ impl Cluster {
 
     /// The command line that joins the cluster with this role.
     fn join_command(&self, role: &str) -> String {
-        let output =
-            self.on_coordinator_host(&format!("dagmar token create {role} --token-file c/token"));
+        let name = if role == "worker" { "" } else { "--name anna" };
+        let output = self.on_coordinator_host(&format!(
+            "dagmar token create {role} {name} --token-file c/token"
+        ));
         assert_eq!(output.code, Some(0), "{output:?}");
         assert!(output.err.contains("within the next hour; it can be used once"), "{output:?}");
         output.out.trim().to_owned()
@@ -118,8 +121,7 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
     let current = MemberCertificate::read(&path).expect("the person has joined");
     let member = current.claims.member.clone().expect("a member");
     let request = current.signing_request().expect("the key is there");
-    let signed =
-        authority.sign(&request, member.role, &member.name, None, signed_at(clock::wall()));
+    let signed = authority.sign(&request, &member, signed_at(clock::wall()));
     let signed = signed.expect("the authority signs");
     let addresses = current.addresses.clone().expect("the file has it");
     current.replace(&path, &addresses, [&signed, authority.pem()]).expect("the file is writable");
@@ -148,8 +150,7 @@ fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
 #[test]
 fn a_revoked_member_is_disconnected_and_can_rejoin() {
     let cluster = Cluster::start();
-    let join =
-        || cluster.on_other_host(&format!("{} --as anna", cluster.join_command("submitter")));
+    let join = || cluster.on_other_host(&cluster.join_command("submitter"));
     assert_eq!(join().code, Some(0));
     // Without a worker the run waits for ever.
     let result = cluster.on_other_host("dagmar run --on cluster --run-id r --detach");
@@ -164,6 +165,7 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
     assert!(revoked_at.elapsed() < Duration::from_secs(6), "{:?}", revoked_at.elapsed());
     let ls = || cluster.on_other_host("dagmar ls --on cluster");
     assert_fails_with(ls, "you were removed from this cluster", "dagmar token create");
+    cluster.on_coordinator_host("dagmar member rm anna --token-file c/token");
     assert_eq!(join().code, Some(0));
     assert_eq!(ls().code, Some(0), "{:?}", ls());
 }
@@ -216,9 +218,8 @@ fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
     );
     let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(clock::wall().0 + 60_000_000);
-    let token = other
-        .issue_join_token(JoinGrant { role: Role::Viewer, expires_at: until, uses: 1 })
-        .expect("a token");
+    let token =
+        other.issue_join_token(Role::Viewer, NewToken { id: TokenId(1), expires_at: until });
     let foreign = format!("echo {token} | dagmar context add other {FIRST} --token-file -");
     assert_fails_with(
         || cluster.on_other_host(&foreign),

@@ -3,11 +3,12 @@
 use clap::Args;
 use dagmar_api::ApprovalRequest;
 use dagmar_common::step_path::format_step_path;
+use dagmar_daemon::user;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::run_reference::Reference;
-use crate::session::{Session, print_line, user_name};
+use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ApproveArguments {
@@ -28,7 +29,7 @@ pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult
     let approval = ApprovalRequest {
         path,
         is_approved: !arguments.reject,
-        user: user_name().unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw())),
+        user: user::name().to_owned(),
         comment: arguments.message.clone(),
     };
     let path = session.service.approve(&run, &approval)?;

@@ -1,13 +1,14 @@
 //! `dagmar cancel`: cancels a run.
 
 use clap::Args;
-use dagmar_api::new_request_id;
+use dagmar_api::{Cancellation, new_request_id};
 use dagmar_common::record::{RunState, RunStatus};
+use dagmar_daemon::user;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::render::progress::end_line;
-use crate::session::{Session, default_cancel_reason, print_line};
+use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct CancelArguments {
@@ -21,7 +22,7 @@ pub struct CancelArguments {
 
 pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult {
     let run = session.resolve_run("cancel", &arguments.run)?;
-    let reason = arguments.reason.clone().unwrap_or_else(default_cancel_reason);
+    let reason = Cancellation::by(user::name(), arguments.reason.as_deref().unwrap_or_default());
     let initial = session.service.summary(&run)?;
     session.service.cancel(&run, new_request_id()?, &reason)?;
     if initial.state() != RunState::Interrupted {

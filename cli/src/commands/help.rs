@@ -21,7 +21,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
     ("Data", &["catalog", "reproduce", "shell", "export", "import", "send", "rm"]),
     ("Automate", &["deploy", "pipeline", "backfill", "schedule", "pool"]),
-    ("Cluster", &["dev", "coordinator", "worker", "cluster", "namespace", "token", "context"]),
+    (
+        "Cluster",
+        &["dev", "coordinator", "worker", "cluster", "namespace", "token", "member", "context"],
+    ),
     ("Other", &["help", "doctor", "completion", "version"]),
 ];
 

@@ -23,6 +23,7 @@ mod init;
 mod lint;
 mod logs;
 mod ls;
+mod member;
 mod metrics;
 mod namespace;
 mod pause;
@@ -40,6 +41,7 @@ mod schedule;
 mod send;
 mod shell;
 mod show;
+mod token;
 mod top;
 mod ui;
 mod wait;
@@ -176,8 +178,10 @@ pub enum Command {
     Cluster(cluster::ClusterArguments),
     /// Share a cluster between teams, with weights and quotas
     Namespace(namespace::NamespaceArguments),
-    /// Create and revoke access tokens
-    Token(access::TokenArguments),
+    /// Create, list and revoke access tokens
+    Token(token::TokenArguments),
+    /// List the members of a cluster and change their roles
+    Member(member::MemberArguments),
     /// Join clusters and manage the saved contexts for --on
     Context(access::ContextArguments),
 
@@ -278,7 +282,8 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
             None => success(dagmar_worker::daemon::run(arguments.daemon.clone())),
         },
         Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
-        Command::Token(arguments) => access::token(session, on, token_file, &arguments.action),
+        Command::Token(arguments) => token::execute(session, on, token_file, &arguments.action),
+        Command::Member(arguments) => member::execute(session, on, token_file, &arguments.action),
         Command::Context(arguments) => access::context(session, token_file, &arguments.action),
         Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {
@@ -340,8 +345,8 @@ impl Command {
             Namespace(_) => CommandScope::None,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
-            | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
-            | Supervisor | Send(_) | Schedule(_) => CommandScope::None,
+            | Token(_) | Member(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version
+            | Man(_) | Supervisor | Send(_) | Schedule(_) => CommandScope::None,
         }
     }
 

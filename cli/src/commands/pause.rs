@@ -2,10 +2,11 @@
 
 use clap::Args;
 use dagmar_api::new_request_id;
+use dagmar_daemon::user;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, print_line, user_name};
+use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct PauseArguments {
@@ -16,7 +17,7 @@ pub struct PauseArguments {
 
 pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {
     let run = session.resolve_run("pause", &arguments.run)?;
-    session.service.pause(&run, new_request_id()?, Some(&user_name().unwrap_or_default()))?;
+    session.service.pause(&run, new_request_id()?, Some(user::name()))?;
     print_line(session.suggesting(&format!(
         "{run} is paused; running steps will finish. To continue: dagmar resume {run}"
     )))?;

@@ -16,6 +16,7 @@ pub mod html_report;
 pub mod lineage;
 pub mod live_writer;
 mod map_items;
+pub mod members;
 pub mod metric_rows;
 pub mod metrics;
 pub mod namespaces;

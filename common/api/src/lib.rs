@@ -210,14 +210,14 @@ pub trait RunAccess: Send + Sync + 'static {
     }
 
     /// Cancels a run. Its finalizers still run.
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error>;
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error>;
 
     /// Cancels a run without its finalizers, which are left to its next generation.
     fn cancel_without_finalizers(
         &self,
         run: &RunId,
         request: RequestId,
-        reason: &str,
+        reason: &Cancellation,
     ) -> Result<(), Error> {
         self.cancel(run, request, reason)
     }
@@ -237,13 +237,41 @@ pub trait RunAccess: Send + Sync + 'static {
     ) -> Result<(), Error>;
 }
 
+/// Who cancels a run, and why. Its text is the run's reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cancellation {
+    /// None if Dagmar itself cancels. Never sent: a coordinator records the authenticated caller.
+    pub user: Option<String>,
+    pub comment: String,
+}
+
+impl Cancellation {
+    pub fn by(user: &str, comment: &str) -> Cancellation {
+        Cancellation { user: Some(user.to_owned()), comment: comment.to_owned() }
+    }
+
+    pub fn automatic(reason: &str) -> Cancellation {
+        Cancellation { user: None, comment: reason.to_owned() }
+    }
+}
+
+impl std::fmt::Display for Cancellation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (&self.user, self.comment.as_str()) {
+            (None, comment) => f.write_str(comment),
+            (Some(user), "") => write!(f, "cancelled by {user}"),
+            (Some(user), comment) => write!(f, "cancelled by {user}: {comment}"),
+        }
+    }
+}
+
 /// A user's decision on a step that waits for approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApprovalRequest {
     /// The dot path of the step, or None for the only one that waits.
     pub path: Option<String>,
     pub is_approved: bool,
-    /// The user's name. A coordinator replaces it with the name in the caller's certificate.
+    /// The user's name. Never sent: a coordinator records the authenticated caller.
     pub user: String,
     pub comment: String,
 }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
-    ApprovalRequest, JsonChunks, LocalWorker, MetricPages, Notices, ReproduceRequest,
+    ApprovalRequest, Cancellation, JsonChunks, LocalWorker, MetricPages, Notices, ReproduceRequest,
     ReproducedCode, ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog, RunService,
     StartMode, StartedRun, SubmitRequest,
 };
@@ -367,13 +367,13 @@ impl Client {
         &self,
         run: &RunId,
         request: RequestId,
-        reason: &str,
+        reason: &Cancellation,
         skip_finalizers: bool,
     ) -> Result<(), Error> {
         let request = v1::CancelRunRequest {
             request_id: request_id_bytes(request),
             run_id: run.as_str().to_owned(),
-            reason: reason.to_owned(),
+            reason: reason.comment.clone(),
             skip_finalizers,
         };
         // Safe to retry: the coordinator recognizes the request id.
@@ -652,7 +652,7 @@ impl RunAccess for Client {
         Ok(Box::new(self.messages(stream)))
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
         self.send_cancel(run, request, reason, false)
     }
 
@@ -660,7 +660,7 @@ impl RunAccess for Client {
         &self,
         run: &RunId,
         request: RequestId,
-        reason: &str,
+        reason: &Cancellation,
     ) -> Result<(), Error> {
         self.send_cancel(run, request, reason, true)
     }
@@ -670,7 +670,6 @@ impl RunAccess for Client {
             request_id: request_id_bytes(request),
             run_id: run.as_str().to_owned(),
             resume: by.is_none(),
-            user: by.unwrap_or_default().to_owned(),
         };
         self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
             rpc.pause_run(request).await
@@ -684,7 +683,6 @@ impl RunAccess for Client {
             path: format_step_path(approval.path.as_deref().unwrap_or_default()),
             reject: !approval.is_approved,
             comment: approval.comment.clone(),
-            caller: approval.user.clone(),
         };
         let approved = self.call(async |mut rpc| rpc.approve_step(request).await);
         approved.map(|approval| to_dot_path(&approval.path).into())

@@ -15,6 +15,7 @@ use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::Enforcement;
 
 use crate::deployment::PipelineChange;
+use crate::members::MemberChange;
 use crate::namespaces::NamespaceChange;
 use crate::ruleset::Ruleset;
 
@@ -108,7 +109,7 @@ pub enum Command {
         worker: WorkerId,
         enabled: bool,
     },
-    /// The worker will not come back under this id; its leases end.
+    /// The worker will not come back under this id; its leases end, and its certificate is revoked.
     RemoveWorker {
         worker: WorkerId,
     },
@@ -128,11 +129,8 @@ pub enum Command {
     AlertDone {
         number: u64,
     },
-    /// Revokes this member's certificates whose validity starts no later than `until`.
-    RevokeMember {
-        member: String,
-        until: WallTime,
-    },
+    /// Changes the members or their tokens.
+    Member(Box<MemberChange>),
     /// Changes the deployed pipeline of this name.
     Pipeline {
         name: Arc<str>,
@@ -298,7 +296,7 @@ impl Command {
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::Archived { runs } => runs.len() * size_of::<RunNo>(),
-                Command::RevokeMember { member, .. } => member.len(),
+                Command::Member(change) => change.encoded_size(),
                 Command::SetPool { name, .. } => name.len(),
                 Command::Pipeline { name, change } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),

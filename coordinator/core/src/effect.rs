@@ -9,6 +9,7 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 
 use crate::deployment::PipelineRefusal;
+use crate::members::MemberRefusal;
 use crate::namespaces::NamespaceRefusal;
 
 /// The replies and effects of one entry. Its buffers are reused from entry to entry.
@@ -91,6 +92,7 @@ pub enum Refusal {
     RequestReused,
     /// Some replica has an older version, which does not know the command.
     UnsupportedByReplicas,
+    Member(MemberRefusal),
     Pipeline(PipelineRefusal),
     Namespace {
         namespace: Namespace,

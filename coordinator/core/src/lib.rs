@@ -6,6 +6,7 @@ pub mod command;
 pub mod deployment;
 pub mod effect;
 pub mod leader;
+pub mod members;
 pub mod namespaces;
 mod placement;
 pub mod query;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog};
+use dagmar_api::{ApprovalRequest, Cancellation, MetricPages, RunAccess, RunLog};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
@@ -163,7 +163,12 @@ impl RunAccess for ArchivedRuns {
         crate::metrics::stream(self.archive.run_log()?, self.logs.clone(), request)
     }
 
-    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
+    fn cancel(
+        &self,
+        _run: &RunId,
+        _request: RequestId,
+        _reason: &Cancellation,
+    ) -> Result<(), Error> {
         self.refuse()
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
+use dagmar_api::{Cancellation, RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::alert::run_deadline;
 use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
@@ -133,6 +133,6 @@ pub enum RecoveryAction {
     Resume(StartMode),
     /// The run is cancelled before any of its steps can start.
     Cancel {
-        reason: String,
+        reason: Cancellation,
     },
 }

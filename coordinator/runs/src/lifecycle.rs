@@ -1,6 +1,6 @@
 //! Submitting, resuming and cancelling runs.
 
-use dagmar_api::{ResultReuse, StartMode, StartedRun, SubmitRequest};
+use dagmar_api::{Cancellation, ResultReuse, StartMode, StartedRun, SubmitRequest};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::record::retry::TransferredSteps;
@@ -58,9 +58,9 @@ pub fn cancel(
     backend: &impl RunBackend,
     run: &RunId,
     request: RequestId,
-    reason: &str,
+    reason: &Cancellation,
 ) -> Result<(), Error> {
-    let recovered = backend.recover(run, RecoveryAction::Cancel { reason: reason.to_owned() })?;
+    let recovered = backend.recover(run, RecoveryAction::Cancel { reason: reason.clone() })?;
     let Some(foreground) = recovered.and_then(|started| started.foreground) else {
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };

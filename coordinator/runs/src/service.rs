@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
 use dagmar_api::{
-    ApprovalRequest, JsonChunks, LocalWorker, MetricPages, ReproduceRequest, RetryRequest,
-    RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
+    ApprovalRequest, Cancellation, JsonChunks, LocalWorker, MetricPages, ReproduceRequest,
+    RetryRequest, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
@@ -222,7 +222,7 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         self.0.with_run(&check_run_id(&request.run_id)?, |access| access.metrics(request))
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
         lifecycle::cancel(&self.0, run, request, reason)
     }
 
@@ -230,7 +230,7 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         &self,
         run: &RunId,
         request: RequestId,
-        reason: &str,
+        reason: &Cancellation,
     ) -> Result<(), Error> {
         self.0.with_run(run, |access| access.cancel_without_finalizers(run, request, reason))
     }

@@ -9,24 +9,27 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{CHALLENGE_HEADER, CertificateClaims, LocalToken, PROOF_HEADER};
+use dagmar_client::connection::{CHALLENGE_HEADER, LocalToken, PROOF_HEADER};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::member::{MemberName, Role};
-use dagmar_common::time::{Span, WallTime};
+use dagmar_common::member::Role;
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
+use dagmar_common::time::Span;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
+use dagmar_proto::rules::{MethodRule, Scope};
 use http_body_util::Limited;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-use super::roles;
-use crate::auth::authority::{CertificateAuthority, TokenIssuer, check_client_name};
-use crate::auth::caller::Caller;
-use crate::auth::revocations::Revocations;
+use super::caller::{Caller, ClientAddress};
+use super::credential::Credential;
+use super::members::Members;
+use super::rules;
+use super::view::AccessView;
 use crate::grpc::connections::ConnectionInfo;
-use crate::grpc::forward::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, OriginalCaller};
+use crate::grpc::forward::{forwarded_address, forwarded_credential};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
 use crate::grpc::watchdog::Watchdog;
 use crate::web;
@@ -36,69 +39,71 @@ const PROXY_HEADERS: [&str; 2] = ["forwarded", "x-forwarded-for"];
 
 pub struct Authorizer {
     /// The token for clients on this machine.
-    pub token: LocalToken,
-    /// The cluster id.
-    pub cluster: String,
-    /// Verifies API tokens.
-    pub tokens: Arc<TokenIssuer>,
-    pub revocations: Arc<Revocations>,
-    pub quotas: Quotas,
+    token: LocalToken,
+    members: Arc<Members>,
+    quotas: Quotas,
     /// The longest wait for a client in the middle of a call.
-    pub stall_timeout: Span,
+    stall_timeout: Span,
 }
 
-/// Passes a request on with its [`Caller`] in the extensions, or rejects it.
+/// Everything about a request that decides whether it is allowed.
+struct Attempt {
+    rule: &'static MethodRule,
+    credential: Credential,
+    namespace: Namespace,
+}
+
+impl Attempt {
+    fn identify(&self, view: &AccessView) -> Result<Caller, Error> {
+        view.identify(&self.credential, &self.namespace, clock::wall())
+    }
+
+    fn check(&self, view: &AccessView) -> Result<Caller, Error> {
+        let caller = self.identify(view)?;
+        rules::check(self.rule, &caller, &self.namespace, view).map(|()| caller)
+    }
+}
+
+/// Passes a request on with its [`Caller`], [`Namespace`] and [`ClientAddress`] in the extensions,
+/// or refuses it.
 async fn auth_middleware(
     State(authorizer): State<Arc<Authorizer>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    authorizer.apply_api_token(&mut request);
-    let applied = authorizer.apply_signed_url(&mut request);
-    // A coordinator that has just started must first get the revocations from the leader.
-    let started_at = Instant::now();
-    let mut authorized = applied.and_then(|()| authorizer.authorize(&request));
-    while is_not_ready(&authorized) && started_at.elapsed() < LEADER_TIMEOUT {
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        authorized = authorizer.authorize(&request);
+    let (attempt, permit) = match authorizer.admit(&mut request).await {
+        Ok(admitted) => admitted,
+        Err(error) => return refuse(request, error).await,
+    };
+    let caller = Caller::of(request.extensions());
+    authorizer.mark_authenticated(&request, &caller);
+    let proof = authorizer.challenge_response(&request);
+    let mut response = match caller {
+        Caller::Anonymous => serve_anonymous(request, next).await,
+        _ if caller.is_peer() => next.run(request).await,
+        _ => authorizer.watchdog(&request, attempt).serve(request, permit, next).await,
+    };
+    if let Some(proof) = proof {
+        response.headers_mut().insert(PROOF_HEADER, proof);
     }
-    match authorized.and_then(|caller| Ok((authorizer.acquire_permit(&request, &caller)?, caller)))
-    {
-        Ok((permit, caller)) => {
-            authorizer.mark_authenticated(&request, &caller);
-            request.extensions_mut().insert(caller.clone());
-            let proof = authorizer.challenge_response(&request);
-            let mut response = match caller {
-                Caller::Anonymous => serve_anonymous(request, next).await,
-                Caller::Member(member) if member.role == Role::Peer => next.run(request).await,
-                _ => authorizer.watchdog(&request).serve(request, permit, next).await,
-            };
-            if let Some(proof) = proof {
-                response.headers_mut().insert(PROOF_HEADER, proof);
-            }
-            response
-        }
-        Err(error) => {
-            let address =
-                request.extensions().get::<ConnectionInfo>().map(|connection| connection.address);
-            let path = request.uri().path();
-            match error.code {
-                Code::Unreachable | Code::Busy => {
-                    tracing::debug!(?address, path, "request temporarily rejected: {error}")
-                }
-                _ => tracing::info!(?address, path, "refused: {error}"),
-            }
-            let response = error_response(&request, &error);
-            // Some clients treat a response as broken if it arrives before their request ends.
-            let drain = to_bytes(request.into_body(), ANONYMOUS_REQUEST_BYTES_MAX);
-            let _ = timeout(DRAIN_TIMEOUT, drain).await;
-            response
-        }
-    }
+    response
 }
 
-fn is_not_ready(authorized: &Result<Caller, Error>) -> bool {
-    authorized.as_ref().is_err_and(|error| error.code == Code::Unreachable)
+/// Answers every request that is not admitted. Its extensions have what is known about the caller.
+async fn refuse(request: Request, error: Error) -> Response {
+    let address = request.extensions().get().map(|ClientAddress(address)| *address);
+    let path = request.uri().path();
+    match error.code {
+        Code::Unreachable | Code::Busy => {
+            tracing::debug!(?address, path, "request temporarily rejected: {error}")
+        }
+        _ => tracing::info!(?address, path, "refused: {error}"),
+    }
+    let response = error_response(&request, &error);
+    // Some clients treat a response as broken if it arrives before their request ends.
+    let drain = to_bytes(request.into_body(), ANONYMOUS_REQUEST_BYTES_MAX);
+    let _ = timeout(DRAIN_TIMEOUT, drain).await;
+    response
 }
 
 /// The largest unauthenticated request, so that anonymous callers cannot exhaust memory. Join
@@ -107,8 +112,6 @@ const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
 const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the rest of a rejected request is drained. A stream may never end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a download may continue after its signed URL has expired.
-const SIGNED_DOWNLOAD_TIMEOUT: Span = Span::from_secs(24 * 3_600);
 
 fn limit_body(request: Request) -> Request {
     request.map(|body| axum::body::Body::new(Limited::new(body, ANONYMOUS_REQUEST_BYTES_MAX)))
@@ -127,14 +130,8 @@ async fn serve_anonymous(request: Request, next: Next) -> Response {
 }
 
 impl Authorizer {
-    pub fn new(
-        authority: &CertificateAuthority,
-        token: LocalToken,
-        revocations: Arc<Revocations>,
-        stall_timeout: Span,
-    ) -> Authorizer {
-        let (cluster, tokens) = (authority.cluster().to_owned(), authority.tokens.clone());
-        Authorizer { token, cluster, tokens, revocations, quotas: Quotas::default(), stall_timeout }
+    pub fn new(members: Arc<Members>, token: LocalToken, stall_timeout: Span) -> Authorizer {
+        Authorizer { token, members, quotas: Quotas::default(), stall_timeout }
     }
 
     /// Installs the middleware in front of all routes.
@@ -151,47 +148,93 @@ impl Authorizer {
             .ok()
     }
 
-    /// Treats an API token as a certificate for this call.
-    fn apply_api_token(&self, request: &mut Request) {
-        // Otherwise an API client could get a certificate that outlives its token.
-        if request.uri().path() == roles::RENEW {
-            return;
+    /// Decides on a request. Either way, it adds what it has found out to the extensions.
+    async fn admit(&self, request: &mut Request) -> Result<(Attempt, Option<Permit>), Error> {
+        request.extensions_mut().insert(Caller::Anonymous);
+        if let Some(address) = client_address(request) {
+            request.extensions_mut().insert(address);
         }
-        let header =
-            request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let token = header.and_then(|header| header.strip_prefix("Bearer "));
-        let claims = token.and_then(|token| self.tokens.verify_api_token(&self.cluster, token));
-        let connection = request.extensions_mut().get_mut::<ConnectionInfo>();
-        if let (Some(claims), Some(connection)) = (claims, connection)
-            && connection.certificate.is_none()
-        {
-            connection.certificate = Some(Arc::new(claims));
+        let attempt = self.read_attempt(request)?;
+        request.extensions_mut().insert(attempt.namespace.clone());
+        let decision = self.decide(&attempt).await;
+        if let Ok(caller) = decision.clone().or_else(|_| attempt.identify(&self.members.view())) {
+            request.extensions_mut().insert(caller);
         }
+        let caller = decision?;
+        if let Caller::Member(identity) = &caller {
+            self.members.register_if_external(identity);
+        }
+        let permit = self.acquire_permit(attempt.rule, &caller)?;
+        Ok((attempt, permit))
     }
 
-    /// Treats a signed URL as a viewer's certificate in the name of its creator, for this request.
-    /// So quotas, revocation and forwarding work as for any other download.
-    fn apply_signed_url(&self, request: &mut Request) -> Result<(), Error> {
-        if !web::is_signed_url(request.uri().path()) {
-            return Ok(());
+    fn read_attempt(&self, request: &Request) -> Result<Attempt, Error> {
+        let path = request.uri().path();
+        let Some(rule) = rules::of(path) else {
+            let version = env!("CARGO_PKG_VERSION");
+            return Err(Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
+                .with_detail(format!("this coordinator runs version {version}")));
+        };
+        let (credential, namespace) = if web::is_signed_url(path) {
+            // Its creator's quota, roles and revocation apply, as for any other download.
+            let grant =
+                self.members.authority.tokens.url_signer.verify(request.uri(), clock::wall())?;
+            (Ok(Credential::parse(&grant.creator)), Namespace::from_field(&grant.namespace)?)
+        } else {
+            (self.credential(request), requested_namespace(request)?)
+        };
+        let credential = match credential {
+            _ if rule.scope == Scope::Public => credential.unwrap_or(Credential::None),
+            Ok(Credential::None) => return Err(unauthenticated_error(request)),
+            _ => credential?,
+        };
+        Ok(Attempt { rule, credential, namespace })
+    }
+
+    fn credential(&self, request: &Request) -> Result<Credential, Error> {
+        let authority = &self.members.authority;
+        let connection = request.extensions().get::<ConnectionInfo>();
+        if let Some(claims) = connection.and_then(|connection| connection.certificate.as_deref()) {
+            let holder = claims.member.clone().filter(|it| it.cluster == authority.cluster());
+            let holder = holder.ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
+            let is_peer = holder.role == Role::Peer && claims.not_after >= clock::wall();
+            let forwarded = forwarded_credential(request.headers()).filter(|_| is_peer);
+            return Ok(forwarded
+                .unwrap_or(Credential::Certificate { holder, expires_at: claims.not_after }));
         }
-        let grant = self.tokens.url_signer.verify(request.uri(), clock::wall())?;
-        let not_before = WallTime(grant.created_at);
-        let not_after = grant.expires_at().plus(SIGNED_DOWNLOAD_TIMEOUT);
-        let (cluster, name) = (self.cluster.clone(), grant.creator);
-        let member = Some(MemberName { cluster, role: Role::Viewer, name });
-        if let Some(connection) = request.extensions_mut().get_mut::<ConnectionInfo>() {
-            let claims = CertificateClaims { member, not_before, not_after };
-            connection.certificate = Some(Arc::new(claims));
+        let Some(header) = request.headers().get(header::AUTHORIZATION) else {
+            return Ok(Credential::None);
+        };
+        if local_connection(request).is_some() && self.token.matches(header.as_bytes()) {
+            return Ok(Credential::LocalToken);
         }
-        Ok(())
+        let token = header.to_str().ok().and_then(|header| header.strip_prefix("Bearer "));
+        Ok(token.and_then(|it| authority.tokens.verify_api_token(it)).unwrap_or(Credential::None))
+    }
+
+    async fn decide(&self, attempt: &Attempt) -> Result<Caller, Error> {
+        let decision = attempt.check(&self.members.view());
+        if attempt.rule.scope == Scope::Public {
+            // A joining member may present the certificate of an earlier membership.
+            return Ok(decision.unwrap_or(Caller::Anonymous));
+        }
+        // A coordinator that has just started may have missed revocations.
+        let is_view_reliable = self.members.has_caught_up() || !attempt.credential.is_revocable();
+        let is_diagnostic = rules::is_diagnostic(attempt.rule);
+        if decision.is_ok() && (is_view_reliable || is_diagnostic) {
+            return decision;
+        }
+        // The token, the role or the namespace may be newer than what this coordinator has applied.
+        match self.members.catch_up().await {
+            Err(no_leader) if !is_diagnostic && attempt.credential.is_revocable() => Err(no_leader),
+            _ => attempt.check(&self.members.view()),
+        }
     }
 
     /// Counts a call against its member. The local token has no quota: all workers of this machine
     /// share it, and its holder owns the coordinator anyway.
-    fn acquire_permit(&self, request: &Request, caller: &Caller) -> Result<Option<Permit>, Error> {
-        let is_stream = roles::is_stream(request.uri().path());
-        let resource = if is_stream { QuotaKind::Stream } else { QuotaKind::Call };
+    fn acquire_permit(&self, rule: &MethodRule, caller: &Caller) -> Result<Option<Permit>, Error> {
+        let resource = if rule.is_stream { QuotaKind::Stream } else { QuotaKind::Call };
         match caller {
             Caller::Member(member) if member.role != Role::Peer => {
                 self.quotas.acquire(member, resource).map(Some)
@@ -220,128 +263,37 @@ impl Authorizer {
 
     /// The watchdog checks the credentials of this call, not those of its connection: one
     /// connection may carry several tokens, or the forwarded calls of many members.
-    fn watchdog(self: &Arc<Self>, request: &Request) -> Watchdog {
-        let (authorizer, origin) = (self.clone(), OriginalCaller::of(request));
-        let check_access = move || match &origin {
-            OriginalCaller::Member(claims) => {
-                authorizer.authenticate_member(claims, clock::wall()).map(drop)
-            }
-            OriginalCaller::Local | OriginalCaller::Anonymous => Ok(()),
-        };
+    fn watchdog(&self, request: &Request, attempt: Attempt) -> Watchdog {
+        let (members, may_idle) = (self.members.clone(), attempt.rule.may_idle);
+        let check_access = move || attempt.check(&members.view()).map(drop);
         let connection = request.extensions().get::<ConnectionInfo>();
         Watchdog {
             stall_timeout: self.stall_timeout.as_std(),
+            may_idle,
             check_access: Box::new(check_access),
             connection: connection.map(|connection| connection.calls.clone()).unwrap_or_default(),
         }
     }
+}
 
-    fn authorize(&self, request: &Request) -> Result<Caller, Error> {
-        let path = request.uri().path();
-        let Some(access) = roles::required_access(path) else {
-            let version = env!("CARGO_PKG_VERSION");
-            return Err(Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
-                .with_detail(format!("this coordinator runs version {version}")));
-        };
-        let caller = match self.authenticate(request) {
-            Ok(caller) => caller,
-            // A joining member may present the certificate of an earlier membership.
-            Err(_) if access == roles::MethodAccess::Public => Caller::Anonymous,
-            // Valid credentials, but revocations are unknown until there is a leader. So is the rest
-            // of the state: the caller learns only about this process.
-            Err(error) if error.code == Code::Unreachable && roles::is_diagnostic(path) => {
-                return Ok(Caller::Anonymous);
-            }
-            Err(error) => return Err(error),
-        };
-        let Some(min_role) = access.min_role() else { return Ok(caller) };
-        match &caller {
-            Caller::Local => Ok(caller),
-            Caller::Member(member) if access.allows(member.role) => Ok(caller),
-            Caller::Member(member) => {
-                let method = path.rsplit('/').next().unwrap_or_default();
-                let message = format!("{} has the role {}", member.name, member.role);
-                Err(Error::new(Code::Forbidden, message)
-                    .with_detail(format!("{method} requires the role {min_role}"))
-                    .with_help(format!("dagmar token create {min_role}    as an admin")))
-            }
-            Caller::Anonymous => Err(unauthenticated_error(request)),
-        }
-    }
+fn client_address(request: &Request) -> Option<ClientAddress> {
+    let connection = request.extensions().get::<ConnectionInfo>()?;
+    let forwarded = forwarded_address(request.headers()).filter(|_| connection.is_peer());
+    Some(forwarded.unwrap_or(ClientAddress(connection.address)))
+}
 
-    fn authenticate(&self, request: &Request) -> Result<Caller, Error> {
-        let connection = request.extensions().get::<ConnectionInfo>();
-        if let Some(claims) = connection.and_then(|connection| connection.certificate.as_deref()) {
-            let caller = self.authenticate_member(claims, clock::wall())?;
-            let is_peer = matches!(&caller, Caller::Member(member) if member.role == Role::Peer);
-            // A forwarded call is made on behalf of its original caller, who may be revoked.
-            return match OriginalCaller::from_headers(request.headers()).filter(|_| is_peer) {
-                None => Ok(caller),
-                Some(OriginalCaller::Local) => Ok(Caller::Local),
-                Some(OriginalCaller::Anonymous) => Ok(Caller::Anonymous),
-                Some(OriginalCaller::Member(claims)) => {
-                    self.authenticate_member(&claims, clock::wall())
-                }
-            };
-        }
-        let is_local = local_connection(request).is_some();
-        let header = request.headers().get(header::AUTHORIZATION);
-        match header {
-            Some(header) if is_local && self.token.matches(header.as_bytes()) => Ok(Caller::Local),
-            _ => Ok(Caller::Anonymous),
-        }
-    }
+/// A link cannot set a header, so a download can also name its namespace in the query.
+fn requested_namespace(request: &Request) -> Result<Namespace, Error> {
+    let query = request.uri().query().filter(|_| web::is_download(request.uri().path()));
+    let parameter = query.and_then(|it| it.split('&').find_map(|it| it.strip_prefix("namespace=")));
+    let header = request.headers().get(NAMESPACE_HEADER).map(HeaderValue::as_bytes);
+    let name = parameter.map(str::as_bytes).or(header).unwrap_or_default();
+    Namespace::from_field(&String::from_utf8_lossy(name))
+}
 
-    /// Authenticates the holder of a certificate. The handshake has verified its signature, but not
-    /// its validity period. The start of that period is ignored: otherwise a clock that went back
-    /// would cut this coordinator off from everybody.
-    fn authenticate_member(
-        &self,
-        claims: &CertificateClaims,
-        now: WallTime,
-    ) -> Result<Caller, Error> {
-        let clock_error = |message: String| {
-            Error::new(Code::Forbidden, message)
-                .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
-                .with_help(
-                    "dagmar token create ROLE    creates a new token; run it on a coordinator's machine",
-                )
-                .with_help("timedatectl set-ntp true    on the machine whose clock is wrong")
-        };
-        if now > claims.not_after {
-            return Err(clock_error(format!(
-                "your credentials expired at {}",
-                claims.not_after.rfc3339()
-            )));
-        }
-        let member = claims.member.as_ref().filter(|member| member.cluster == self.cluster);
-        if member.is_some_and(|member| member.role != Role::Peer) && !self.revocations.is_loaded() {
-            return Err(Error::new(Code::Unreachable, "the cluster has no leader yet")
-                .with_help("try again in a moment"));
-        }
-        if self.revocations.is_revoked(claims) {
-            return Err(Error::new(Code::Forbidden, "you were removed from this cluster")
-                .with_help("ask an admin for a new token: dagmar token create ROLE"));
-        }
-        match &claims.member {
-            Some(member) if member.cluster == self.cluster => {
-                // An external CA may have signed a name that could not be revoked.
-                if !matches!(member.role, Role::Worker | Role::Peer) {
-                    let refused = |error| Error { code: Code::Forbidden, ..error };
-                    check_client_name(&member.name).map_err(refused)?;
-                }
-                Ok(Caller::Member(member.clone()))
-            }
-            _ => Err(Error::new(
-                Code::Forbidden,
-                "your certificate does not identify a member of this cluster",
-            )
-            .with_detail(format!(
-                "the certificate must contain the URI dagmar://{}/ROLE/NAME",
-                self.cluster
-            ))),
-        }
-    }
+fn foreign_certificate_error(cluster: &str) -> Error {
+    Error::new(Code::Forbidden, "your certificate does not identify a member of this cluster")
+        .with_detail(format!("the certificate must contain the URI dagmar://{cluster}/ROLE/NAME"))
 }
 
 /// The connection of a caller on this machine. A proxy on this machine connects over loopback too,
@@ -364,9 +316,7 @@ fn unauthenticated_error(request: &Request) -> Error {
         Error::new(Code::Forbidden, "the request has no certificate or token")
     };
     error
-        .with_help(
-            "dagmar token create ROLE    shows how to join; run it on a coordinator's machine",
-        )
+        .with_help("dagmar token create ROLE --name NAME    as an admin, shows how to join")
         .with_help(
             "dagmar token create ROLE --for PROGRAM    creates an API token for `authorization: \
              Bearer`",

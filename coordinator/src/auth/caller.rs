@@ -1,21 +1,59 @@
 //! The authenticated caller of a method.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
-use dagmar_common::member::{MemberName, Role};
-use dagmar_common::namespace::Namespace;
+use dagmar_common::member::{Grants, MemberId, Role, WorkerBounds};
+use dagmar_common::namespace::{Namespace, NamespaceSet};
+use dagmar_coordinator_core::members::Administrator;
 use dagmar_daemon::user;
 use tonic::Extensions;
 
-/// The identity behind a call. The auth middleware adds it to the extensions of each request.
+use super::credential::Credential;
+
+/// The identity behind a call. The auth middleware adds it to the extensions of each request, along
+/// with the [`Namespace`] and the [`ClientAddress`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A client on this machine that can read the coordinator's token.
     Local,
-    /// The holder of a certificate.
-    Member(MemberName),
-    /// An anonymous caller, for the few methods that need no certificate.
+    /// The holder of a certificate or an API token.
+    Member(Arc<Identity>),
+    /// An anonymous caller, for the few methods that need no credentials.
     Anonymous,
+}
+
+/// A member at the time of its call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// For a worker, its id.
+    pub name: String,
+    /// Its row in the replicated state; for a worker, that of its fleet.
+    pub id: Option<MemberId>,
+    /// `Worker`, `Peer`, or a user's role for display: the one in the call's namespace, or else the
+    /// highest. A user's permissions are in `grants`.
+    pub role: Role,
+    pub grants: Grants,
+    /// The lowest of its roles in all existing namespaces.
+    pub role_everywhere: Option<Role>,
+    /// Applies only to workers.
+    pub bounds: WorkerBounds,
+    pub credential: Credential,
+}
+
+/// Where a call came from, as the first coordinator saw it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientAddress(pub SocketAddr);
+
+impl Identity {
+    /// A caller without a row, which has its role in the default scope.
+    pub fn unlisted(name: &str, role: Role, credential: Credential) -> Identity {
+        let (name, grants) = (name.to_owned(), Grants::new(role, &role.default_scope()));
+        let (role_everywhere, bounds) = (grants.cluster, WorkerBounds::default());
+        Identity { name, id: None, role, grants, role_everywhere, bounds, credential }
+    }
 }
 
 impl Caller {
@@ -24,8 +62,8 @@ impl Caller {
         extensions.get::<Caller>().cloned().unwrap_or(Caller::Local)
     }
 
-    /// The identity that the caller's runs record. A local caller has read the token or opened the
-    /// socket of this process, so it has the rights of this process's user.
+    /// The identity that the caller's actions record. A local caller has read the token or opened
+    /// the socket of this process, so it has the rights of this process's user.
     pub fn submitter(&self) -> Submitter {
         match self {
             Caller::Local => user::submitter(),
@@ -36,17 +74,58 @@ impl Caller {
         }
     }
 
+    pub fn administrator(&self) -> Administrator {
+        let (id, grants) = match self {
+            Caller::Local => (None, Grants::new(Role::Admin, &NamespaceSet::All)),
+            Caller::Member(member) => (member.id, member.grants.clone()),
+            Caller::Anonymous => (None, Grants::default()),
+        };
+        Administrator { id, name: self.submitter().name, grants }
+    }
+
+    pub fn credential(&self) -> &Credential {
+        match self {
+            Caller::Local => &Credential::LocalToken,
+            Caller::Member(member) => &member.credential,
+            Caller::Anonymous => &Credential::None,
+        }
+    }
+
     /// The role that applies to the cluster itself, and to every namespace.
     pub fn cluster_role(&self) -> Option<Role> {
+        self.user_role(|member| member.grants.cluster)
+    }
+
+    pub fn role_in(&self, namespace: &Namespace) -> Option<Role> {
+        self.user_role(|member| member.grants.role_in(namespace))
+    }
+
+    /// Whether no namespace is hidden from the caller.
+    pub fn sees_every_namespace(&self) -> bool {
+        self.is_peer() || self.user_role(|member| member.role_everywhere).is_some()
+    }
+
+    fn user_role(&self, of_member: impl FnOnce(&Identity) -> Option<Role>) -> Option<Role> {
         match self {
             Caller::Local => Some(Role::Admin),
-            Caller::Member(member) => Some(member.role).filter(|role| *role <= Role::Admin),
+            Caller::Member(member) => of_member(member),
             Caller::Anonymous => None,
         }
     }
 
-    pub fn role_in(&self, _namespace: &Namespace) -> Option<Role> {
-        self.cluster_role()
+    /// Whether the caller has a role in the namespace, or is a worker that may serve it.
+    pub fn reaches(&self, namespace: &Namespace) -> bool {
+        match self {
+            Caller::Member(member) if member.role.is_for_machines() => {
+                member.bounds.namespaces.contains(namespace)
+            }
+            _ => self.role_in(namespace).is_some(),
+        }
+    }
+
+    /// Whether this is another coordinator that calls on its own behalf.
+    pub fn is_peer(&self) -> bool {
+        matches!(self, Caller::Member(member) if member.role == Role::Peer)
     }
 
     /// Whether the caller may act as this worker.

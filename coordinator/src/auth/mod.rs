@@ -1,22 +1,33 @@
-//! Authentication and authorization: the certificate authority, tokens, TLS, roles and revocations.
+//! Authentication and authorization: the certificate authority, tokens, TLS, members and rules.
 
 pub mod authority;
 pub(crate) mod authorize;
-pub(crate) mod caller;
+pub mod caller;
+pub mod credential;
 pub mod local_token;
-pub(crate) mod revocations;
-pub mod roles;
+pub mod members;
+pub(crate) mod rules;
 pub(crate) mod tls;
+pub mod view;
 
 use dagmar_common::error::{Code, Error};
 
 /// `N` random bytes in hexadecimal.
 fn random_hex<const N: usize>() -> Result<String, Error> {
+    random_bytes::<N>().map(|bytes| hex(&bytes))
+}
+
+/// The id of a new member or token.
+pub(crate) fn random_id() -> Result<u64, Error> {
+    random_bytes().map(u64::from_be_bytes)
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0_u8; N];
     getrandom::fill(&mut bytes).map_err(|error| {
         Error::new(Code::Internal, format!("cannot generate random bytes: {error}"))
     })?;
-    Ok(hex(&bytes))
+    Ok(bytes)
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use dagmar_api::{RunAccess, RunService};
+use dagmar_api::{Cancellation, RunAccess, RunService};
 use dagmar_common::error::Code;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
@@ -166,7 +166,10 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     assert!(
         matches!(&replayed[..], [RunChange::Step(step), RunChange::Ended { .. }] if &*step.path == "a")
     );
-    assert_eq!(service.cancel(&first_run, RequestId(3), "").unwrap_err().code, Code::RunEnded);
+    assert_eq!(
+        service.cancel(&first_run, RequestId(3), &Cancellation::default()).unwrap_err().code,
+        Code::RunEnded
+    );
     assert_eq!(cluster.submit("one"), Err(Code::RunIdTaken));
     assert_eq!(service.run_log(&RunId::new("none")).map(drop).unwrap_err().code, Code::NotFound);
 }

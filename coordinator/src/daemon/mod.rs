@@ -33,7 +33,7 @@ use tonic::transport::Server;
 use crate::auth::authority::CertificateAuthority;
 use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
-use crate::auth::revocations::Revocations;
+use crate::auth::members::Members;
 use crate::auth::tls;
 use crate::background::child_runs::LateChildStarter;
 use crate::background::object_poller::ObjectPoller;
@@ -149,7 +149,6 @@ fn run_daemon(
     let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
     let roster = members.as_ref().map(|members| members.roster.clone());
     let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
-    let token_store = durable.map(|shared| shared.store.clone());
     let backups = durable.map(|shared| {
         members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
     });
@@ -208,8 +207,9 @@ fn run_daemon(
     child_starter.get_or_init(|| pipelines.clone());
     let _launcher = Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
         .map_err(|error| spawn_error(&error))?;
-    let revocations =
-        Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
+    let is_leader = members::is_leader(roster.clone());
+    let member_registry =
+        Members::start(authority.clone(), driver.clone(), is_leader, runtime.handle());
     let subjects = Subjects {
         driver: driver.clone(),
         data_dir: data_dir.to_owned(),
@@ -225,8 +225,7 @@ fn run_daemon(
     let advertised = arguments.advertise.as_ref();
     let external = external_address(advertised, address);
     let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
-    let access_service =
-        AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
+    let access_service = AccessGrpc::server(member_registry.clone(), external);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
         .add_service(RunGrpc::step_server(runs.clone()))
@@ -235,23 +234,18 @@ fn run_daemon(
         .add_service(WorkerGrpc::server(leases, output))
         .add_service(NamespaceGrpc::server(live.clone()))
         .add_service(PoolGrpc::server(Arc::new(live.clone())))
-        .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
+        .add_service(WorkerAdminGrpc::server(live))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)
         .add_service(access_service);
     let routes = router(routes, members.as_ref(), coordinator.handle(), advertised)?;
-    let authorizer = Authorizer::new(
-        &authority,
-        local_token.token(),
-        revocations.clone(),
-        arguments.stall_timeout,
-    );
+    let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout);
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
     let routes = authorizer.wrap(routes.merge(monitor.routes()));
     let tls = tls::acceptor(data_dir, authority, public_certificate)?;
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
-        let accepted = connections::accept(listeners, &tls, &revocations);
+        let accepted = connections::accept(listeners, &tls, driver.access());
         let accepted = accepted.map_err(|error| listen_error(address, &error))?;
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });

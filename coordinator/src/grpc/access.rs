@@ -1,23 +1,28 @@
-//! `dagmar.v1.AccessService`: tokens and member certificates.
+//! `dagmar.v1.AccessService`: members, their tokens and their certificates.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::member::{MemberName, Role, is_name};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::member::{MemberId, Role};
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_coordinator_core::members::{
+    Administrator, Invitation, MemberChange, MemberKind, MemberRow, MemberTable, TokenKind,
+    TokenRow,
+};
 use dagmar_daemon::clock;
-use dagmar_proto::convert::{role_from_wire, span, timestamp, to_status};
+use dagmar_proto::convert::{role_from_wire, role_to_wire, span, timestamp, to_status, worker_id};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};
-use dagmar_storage::SharedStore;
+use dagmar_proto::v1::revoke_request::Target;
 use tonic::{Request, Response, Status};
 
-use super::handlers::{blocking, malformed_status};
-use crate::auth::authority::{
-    CertificateAuthority, JoinAttempt, JoinGrant, check_client_name, is_coordinator_name,
-};
+use super::handlers::{blocking, malformed_error};
+use crate::auth::authority::{check_client_name, is_coordinator_name};
 use crate::auth::caller::Caller;
-use crate::auth::revocations::Revocations;
+use crate::auth::members::{Members, new_token};
+use crate::auth::random_id;
 
 /// The default and maximum lifetime of a join token.
 const JOIN_TOKEN_LIFETIME: Span = Span::from_secs(3_600);
@@ -30,68 +35,27 @@ const API_TOKEN_LIFETIME: Span = Span::from_secs(90 * 24 * 3_600);
 const API_TOKEN_LIFETIME_MAX: Span = Span::from_secs(366 * 24 * 3_600);
 
 pub struct AccessGrpc {
-    authority: Arc<CertificateAuthority>,
-    revocations: Arc<Revocations>,
+    members: Arc<Members>,
     /// Where other machines reach this coordinator; None if they cannot.
     address: Option<String>,
-    /// The store through which coordinators share which tokens were used.
-    shared: Option<SharedStore>,
 }
-
-/// The store's directory of used tokens.
-const USED_TOKENS_DIR: &str = "tokens";
 
 impl AccessGrpc {
     pub fn server(
-        authority: Arc<CertificateAuthority>,
-        revocations: Arc<Revocations>,
+        members: Arc<Members>,
         address: Option<String>,
-        shared: Option<SharedStore>,
     ) -> AccessServiceServer<AccessGrpc> {
-        AccessServiceServer::new(AccessGrpc { authority, revocations, address, shared })
+        AccessServiceServer::new(AccessGrpc { members, address })
             .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    fn issue_api_token(
+    async fn serve<R: Send + 'static, T: Send + 'static>(
         &self,
-        role: Role,
-        name: String,
-        expires_at: WallTime,
-    ) -> Result<String, Error> {
-        // `@` is not allowed in an HTTP bearer token.
-        if !is_name(&name) || name.contains('@') {
-            let message = format!("invalid API client name \"{}\"", sanitize(&name));
-            return Err(Error::new(Code::Usage, message)
-                .with_detail("a name consists of up to 64 letters, digits, `.`, `-` and `_`"));
-        }
-        check_client_name(&name)?;
-        if role == Role::Worker {
-            return Err(Error::new(
-                Code::Usage,
-                "workers need a certificate and cannot use an API token",
-            )
-            .with_help("dagmar token create worker    without --for"));
-        }
-        let client = MemberName { cluster: self.authority.cluster().to_owned(), role, name };
-        let issued_at = clock::wall();
-        self.authority.high_water_mark.record(issued_at)?;
-        Ok(self.authority.tokens.issue_api_token(&client, issued_at, expires_at))
-    }
-
-    /// Synchronizes the used tokens with the other coordinators.
-    async fn sync_token_uses(&self) -> Result<(), Status> {
-        let Some(shared) = &self.shared else { return Ok(()) };
-        let stored =
-            shared.list_after(USED_TOKENS_DIR, "").await.map_err(|error| to_status(&error))?;
-        let tokens = &self.authority.tokens;
-        tokens.merge_uses(stored.iter().map(String::as_str));
-        for new in tokens.uses().into_iter().filter(|entry| !stored.contains(entry)) {
-            shared
-                .put_marker(&format!("{USED_TOKENS_DIR}/{new}"))
-                .await
-                .map_err(|error| to_status(&error))?;
-        }
-        Ok(())
+        request: Request<R>,
+        handle: impl FnOnce(&Members, Caller, R) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        blocking(&self.members, |members| handle(members, caller, request)).await.map(Response::new)
     }
 }
 
@@ -101,93 +65,255 @@ impl AccessService for AccessGrpc {
         &self,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
-        let v1::JoinRequest { token, signing_request, name } = request.into_inner();
-        let revocations = self.revocations.clone();
-        let sign = move |authority: &CertificateAuthority| {
-            let (token, signing_request) = (&*token, &*signing_request);
-            let revoked_until = &|name: &str| revocations.revoked_until(name);
-            let attempt = JoinAttempt { token, signing_request, name: &name, revoked_until };
-            authority.admit(&attempt, clock::wall())
-        };
-        self.sync_token_uses().await?;
-        let certificate = blocking(&self.authority, sign).await?;
-        // The others must know of the use before the new member gets its certificate.
-        self.sync_token_uses().await?;
-        let ca_certificate = self.authority.pem().to_owned();
-        Ok(Response::new(v1::JoinResponse { certificate, ca_certificate }))
+        self.serve(request, |members, _, request| {
+            let (certificate, name) = members.join(&request.token, &request.signing_request)?;
+            Ok(v1::JoinResponse {
+                certificate,
+                ca_certificate: members.authority.pem().to_owned(),
+                name,
+            })
+        })
+        .await
     }
 
     async fn renew_certificate(
         &self,
         request: Request<v1::RenewCertificateRequest>,
     ) -> Result<Response<v1::RenewCertificateResponse>, Status> {
-        let Caller::Member(member) = Caller::of(request.extensions()) else {
-            let error = Error::new(Code::Forbidden, "only a certificate can be renewed");
-            return Err(to_status(&error));
-        };
-        let request = request.into_inner().signing_request;
-        let revoked_until = self.revocations.revoked_until(&member.name);
-        let sign = move |authority: &CertificateAuthority| {
-            // A member that rejoined after a revocation needs a start time after it.
-            authority.sign(&request, member.role, &member.name, revoked_until, clock::wall())
-        };
-        let certificate = blocking(&self.authority, sign).await?;
-        let ca_certificate = self.authority.pem().to_owned();
-        Ok(Response::new(v1::RenewCertificateResponse { certificate, ca_certificate }))
-    }
-
-    async fn remove_member(
-        &self,
-        request: Request<v1::RemoveMemberRequest>,
-    ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
-        let name = request.into_inner().name;
-        if !is_name(&name) {
-            let message = format!("invalid member name \"{}\"", sanitize(&name));
-            return Err(to_status(&Error::new(Code::Usage, message)));
-        }
-        if is_coordinator_name(&name) {
-            let error = Error::new(Code::Usage, "coordinators cannot be revoked")
-                .with_detail(format!(
-                    "the name {name} belongs to the coordinators, which hold the certificate \
-                     authority's key"
-                ))
-                .with_help(
-                    "dagmar cluster remove ADDRESS    removes a coordinator from the cluster",
-                );
-            return Err(to_status(&error));
-        }
-        blocking(&self.revocations, move |revocations| revocations.revoke(&name)).await?;
-        Ok(Response::new(v1::RemoveMemberResponse {}))
+        self.serve(request, |members, caller, request| {
+            let certificate = members.renew(&caller, &request.signing_request)?;
+            let ca_certificate = members.authority.pem().to_owned();
+            Ok(v1::RenewCertificateResponse { certificate, ca_certificate })
+        })
+        .await
     }
 
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        let request = request.into_inner();
-        let role = role_from_wire(request.role).map_err(malformed_status)?;
-        if role == Role::Peer {
-            let error = Error::new(Code::Usage, "a coordinator cannot join with a token")
-                .with_help("copy authority.pem and authority.key into its data directory");
-            return Err(to_status(&error));
+        let address = self.address.clone().unwrap_or_default();
+        self.serve(request, |members, caller, request| {
+            let issued = members.invite(invitation(caller.administrator(), request)?)?;
+            Ok(v1::CreateTokenResponse {
+                token: issued.text,
+                address,
+                expire_time: Some(timestamp(issued.expires_at)),
+                token_id: issued.id.to_string(),
+                name: issued.member,
+            })
+        })
+        .await
+    }
+
+    async fn list_identities(
+        &self,
+        request: Request<v1::ListIdentitiesRequest>,
+    ) -> Result<Response<v1::ListIdentitiesResponse>, Status> {
+        self.members.catch_up().await.map_err(|error| to_status(&error))?;
+        self.serve(request, |members, caller, _| {
+            let members = list(&members.view().members, &caller.administrator(), clock::wall());
+            Ok(v1::ListIdentitiesResponse { members })
+        })
+        .await
+    }
+
+    async fn set_role(
+        &self,
+        request: Request<v1::SetRoleRequest>,
+    ) -> Result<Response<v1::SetRoleResponse>, Status> {
+        self.serve(request, |members, caller, request| {
+            let role = (request.role != 0).then(|| role_from_wire(request.role));
+            let role = role.transpose().map_err(malformed_error)?;
+            if role.is_some_and(Role::is_for_machines) {
+                let message = "the role must be viewer, submitter, operator or admin";
+                return Err(Error::new(Code::Usage, message));
+            }
+            let scope = scope(role, &request.namespaces, request.all_namespaces)?;
+            let (by, member) = (caller.administrator(), request.member.clone());
+            members.change(MemberChange::SetRole { by: by.clone(), member, role, scope })?;
+            let roles = members.view().members.find(&request.member).map(|it| roles(it, &by));
+            Ok(v1::SetRoleResponse { roles: roles.unwrap_or_default() })
+        })
+        .await
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<v1::RevokeRequest>,
+    ) -> Result<Response<v1::RevokeResponse>, Status> {
+        self.serve(request, |members, caller, request| {
+            revoke(members, caller.administrator(), request.target).map(|()| v1::RevokeResponse {})
+        })
+        .await
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
+        self.serve(request, |members, caller, v1::RemoveMemberRequest { member }| {
+            members.change(MemberChange::Remove { by: caller.administrator(), member })?;
+            Ok(v1::RemoveMemberResponse {})
+        })
+        .await
+    }
+}
+
+fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invitation, Error> {
+    let role = role_from_wire(request.role).map_err(malformed_error)?;
+    let usage = |message: &str, help: &str| Err(Error::new(Code::Usage, message).with_help(help));
+    let new_id = MemberId(random_id()?);
+    let name = match role {
+        Role::Peer => {
+            let help = "copy authority.pem and authority.key into its data directory";
+            return usage("a coordinator cannot join with a token", help);
         }
-        let lifetime = request.ttl.as_ref().map(span);
-        let (token, expires_at) = if request.client_name.is_empty() {
-            let lifetime = lifetime.unwrap_or(JOIN_TOKEN_LIFETIME);
-            let expires_at = clock::wall().plus(lifetime.min(JOIN_TOKEN_LIFETIME_MAX));
-            let grant =
-                JoinGrant { role, expires_at, uses: request.max_uses.clamp(1, TOKEN_USES_MAX) };
-            (self.authority.issue_join_token(grant), expires_at)
-        } else {
-            let lifetime = lifetime.unwrap_or(API_TOKEN_LIFETIME);
-            let expires_at = clock::wall().plus(lifetime.min(API_TOKEN_LIFETIME_MAX));
-            (self.issue_api_token(role, request.client_name, expires_at), expires_at)
+        Role::Worker if request.api_token => {
+            let help = "dagmar token create worker    without --for";
+            return usage("workers need a certificate and cannot use an API token", help);
+        }
+        Role::Worker if request.name.is_empty() => format!("workers-{new_id}"),
+        Role::Worker => request.name,
+        _ if request.name.is_empty() => {
+            let help = format!("dagmar token create {role} --name NAME");
+            return usage("the new member needs a name", &help);
+        }
+        _ if request.allowed_labels.is_some() => {
+            return usage("only workers have labels", "omit --label and --no-labels");
+        }
+        _ => request.name,
+    };
+    let (lifetime, lifetime_max) = if request.api_token {
+        (API_TOKEN_LIFETIME, API_TOKEN_LIFETIME_MAX)
+    } else {
+        (JOIN_TOKEN_LIFETIME, JOIN_TOKEN_LIFETIME_MAX)
+    };
+    let labels = request.allowed_labels.map(|allowed| allowed.labels.into_iter());
+    Ok(Invitation {
+        by,
+        new_id,
+        name,
+        role,
+        scope: scope(Some(role), &request.namespaces, request.all_namespaces)?,
+        labels: labels.map(|labels| labels.map(|label| (label.key, label.value)).collect()),
+        reuse: request.reuse,
+        token: new_token(request.ttl.as_ref().map_or(lifetime, span).min(lifetime_max))?,
+        max_uses: (!request.api_token).then(|| request.max_uses.clamp(1, TOKEN_USES_MAX)),
+    })
+}
+
+fn scope(role: Option<Role>, names: &[String], all: bool) -> Result<NamespaceSet, Error> {
+    match (names, all, role) {
+        ([], true, _) => Ok(NamespaceSet::All),
+        ([], false, Some(role)) => Ok(role.default_scope()),
+        ([_, ..], false, _) => NamespaceSet::from_field(names),
+        _ => Err(Error::new(Code::Usage, "pass either --namespace or --all-namespaces")),
+    }
+}
+
+fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Result<(), Error> {
+    match target {
+        None => Err(Error::new(Code::Usage, "the request names nothing to revoke")),
+        Some(Target::Name(name)) if is_coordinator_name(&name) => {
+            Err(Error::new(Code::Usage, "coordinators cannot be revoked")
+                .with_detail("they hold the certificate authority's key")
+                .with_help("dagmar cluster remove ADDRESS    removes one from the cluster"))
+        }
+        Some(Target::Name(target)) => members.change(MemberChange::Revoke { by, target }),
+        Some(Target::WorkerId(id)) => {
+            let worker = worker_id(&id).map_err(malformed_error)?;
+            members.change(MemberChange::RevokeWorker { by, worker })
+        }
+        Some(Target::ExternalName(target)) => {
+            check_client_name(&target)?;
+            if by.administers_cluster() {
+                let (new_id, name) = (MemberId(random_id()?), target.clone());
+                members.change(MemberChange::RegisterExternal {
+                    new_id,
+                    name,
+                    role: Role::Viewer,
+                })?;
+            }
+            members.change(MemberChange::Revoke { by, target })
+        }
+    }
+}
+
+fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::MemberSummary> {
+    let mut tokens = BTreeMap::<MemberId, Vec<&TokenRow>>::new();
+    for token in table.tokens().filter(|token| token.expires_at >= now) {
+        tokens.entry(token.member).or_default().push(token);
+    }
+    let summary = |member: &MemberRow| {
+        let mut tokens =
+            tokens.remove(&member.id).filter(|_| admin.manages(member)).unwrap_or_default();
+        tokens.sort_by_key(|token| token.expires_at);
+        let (kind, labels) = match &member.kind {
+            MemberKind::User => ("user", None),
+            MemberKind::Fleet(bounds) => ("workers", bounds.labels.clone()),
+            MemberKind::Sso(_) => ("sso", None),
+            MemberKind::External(_) => ("external", None),
         };
-        let token = token.map_err(|error| to_status(&error))?;
-        Ok(Response::new(v1::CreateTokenResponse {
-            token,
-            address: self.address.clone().unwrap_or_default(),
-            expire_time: Some(timestamp(expires_at)),
-        }))
+        v1::MemberSummary {
+            id: member.id.to_string(),
+            name: member.name.clone(),
+            kind: kind.to_owned(),
+            roles: roles(member, admin),
+            allowed_labels: labels.map(|labels| v1::AllowedLabels {
+                labels: labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+            }),
+            // It may be the admin of another namespace.
+            creator: if admin.manages(member) { member.creator.clone() } else { String::new() },
+            create_time: Some(timestamp(member.created_at)),
+            revoked: member.is_revoked,
+            tokens: tokens.into_iter().map(|token| token_summary(token, member)).collect(),
+        }
+    };
+    let mut members: Vec<_> = table.members().filter(|it| admin.sees(it)).map(summary).collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members
+}
+
+/// The member's roles that apply in the admin's namespaces.
+fn roles(member: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
+    let grant = |role, namespace: &str| v1::RoleGrant {
+        role: role_to_wire(role),
+        namespace: namespace.to_owned(),
+    };
+    let served = match &member.kind {
+        MemberKind::Fleet(bounds) => &bounds.namespaces,
+        MemberKind::External(Role::Worker) => &NamespaceSet::All,
+        _ => {
+            let visible =
+                member.grants.namespaces.iter().filter(|(name, _)| admin.administers(name));
+            let cluster = member.grants.cluster.map(|role| grant(role, "")).into_iter();
+            return cluster
+                .chain(visible.map(|(name, role)| grant(*role, name.as_str())))
+                .collect();
+        }
+    };
+    match served {
+        NamespaceSet::All => vec![grant(Role::Worker, "")],
+        NamespaceSet::Only(names) => {
+            names.iter().map(|name| grant(Role::Worker, name.as_str())).collect()
+        }
+    }
+}
+
+fn token_summary(token: &TokenRow, member: &MemberRow) -> v1::TokenSummary {
+    let (kind, max_uses) = match token.kind {
+        TokenKind::Join { max_uses } => ("join", max_uses),
+        TokenKind::Api => ("api", 0),
+        TokenKind::Session(_) => ("session", 0),
+    };
+    v1::TokenSummary {
+        id: token.id.to_string(),
+        kind: kind.to_owned(),
+        creator: token.creator.clone(),
+        expire_time: Some(timestamp(token.expires_at)),
+        use_count: token.keys.len() as u32,
+        max_uses,
+        revoked: token.is_revoked || member.is_revoked,
     }
 }

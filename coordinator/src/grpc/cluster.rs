@@ -119,9 +119,10 @@ impl ClusterGrpc {
 impl ClusterService for ClusterGrpc {
     async fn get_status(
         &self,
-        _: Request<v1::GetStatusRequest>,
+        request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        let handle = self.handle.clone();
+        let (handle, caller) = (self.handle.clone(), Caller::of(request.extensions()));
+        let status = move |state: &State| status(state, &caller);
         let read = tokio::task::spawn_blocking(move || handle.read(status)).await;
         let Ok(Ok(status)) = read else {
             let error = Error::new(Code::Interrupted, "the coordinator has stopped");
@@ -140,16 +141,19 @@ impl ClusterService for ClusterGrpc {
         request: Request<v1::GetHealthRequest>,
     ) -> Result<Response<v1::GetHealthResponse>, Status> {
         let coordinator = self.roster.as_ref().map(|roster| roster.name_of(roster.local_id()));
+        // An error may name the runs and the workers of any namespace.
+        let sees_details = Caller::of(request.extensions()).sees_every_namespace();
         let checks = self.monitor.report().0.into_iter().map(|result| v1::HealthCheck {
             name: result.check.name.to_owned(),
             coordinator: coordinator.clone().unwrap_or_default(),
             is_required: result.check.is_required,
-            error: result.error.as_ref().map(Into::into),
+            error: result.error.as_ref().map(|error| {
+                let summary = Error::new(error.code, result.check.problem);
+                v1::Error::from(if sees_details { error } else { &summary })
+            }),
         });
         let mut checks: Vec<_> = checks.collect();
-        // This caller may be revoked, which the others would know.
-        let is_unverified = matches!(request.extensions().get(), Some(Caller::Anonymous));
-        if !request.get_ref().local_only && !is_unverified {
+        if !request.get_ref().local_only && sees_details {
             checks.extend(self.health_of_peers().await);
         }
         checks.sort_by(|a, b| a.coordinator.cmp(&b.coordinator));
@@ -258,7 +262,7 @@ fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
     opened
 }
 
-fn status(state: &State) -> v1::GetStatusResponse {
+fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
     let runs = state.runs().filter(|run| run.status() == RunStatus::Running);
     let mut status = v1::GetStatusResponse {
         log_index: state.last_applied().0,

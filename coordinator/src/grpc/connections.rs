@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use super::watchdog::OpenCalls;
-use crate::auth::revocations::Revocations;
+use crate::auth::view::PublishedAccess;
 use crate::grpc::connection_limits::{ConnectionLimiter, ConnectionSlot};
 
 /// Connections that wait for the server.
@@ -71,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 pub struct AcceptedConnection {
     stream: Box<dyn Stream>,
     info: ConnectionInfo,
-    revocations: Arc<Revocations>,
+    access: PublishedAccess,
     opened_at: Instant,
     /// The timer for the next `may_stay_open` check.
     check_timer: Pin<Box<Sleep>>,
@@ -83,7 +83,7 @@ pub struct AcceptedConnection {
 struct ConnectionAcceptor {
     tls: TlsAcceptor,
     limiter: ConnectionLimiter,
-    revocations: Arc<Revocations>,
+    access: PublishedAccess,
     permits: Arc<Semaphore>,
     accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
 }
@@ -92,13 +92,12 @@ struct ConnectionAcceptor {
 pub fn accept(
     listeners: Vec<std::net::TcpListener>,
     tls: &TlsAcceptor,
-    revocations: &Arc<Revocations>,
+    access: &PublishedAccess,
 ) -> io::Result<ReceiverStream<io::Result<AcceptedConnection>>> {
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (tls, limiter, revocations) =
-        (tls.clone(), ConnectionLimiter::default(), revocations.clone());
-    let acceptor = ConnectionAcceptor { tls, limiter, revocations, permits, accepted };
+    let (tls, limiter, access) = (tls.clone(), ConnectionLimiter::default(), access.clone());
+    let acceptor = ConnectionAcceptor { tls, limiter, access, permits, accepted };
     for listener in listeners {
         listener.set_nonblocking(true)?;
         tokio::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
@@ -185,11 +184,11 @@ impl AcceptedConnection {
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let check_timer = Box::pin(tokio::time::sleep(CHECK_INTERVAL));
-        let (revocations, opened_at) = (acceptor.revocations.clone(), Instant::now());
+        let (access, opened_at) = (acceptor.access.clone(), Instant::now());
         AcceptedConnection {
             stream: Box::new(stream),
             info,
-            revocations,
+            access,
             opened_at,
             check_timer,
             _permit: permit,
@@ -203,7 +202,8 @@ impl AcceptedConnection {
             || self.opened_at.elapsed() < AUTHENTICATION_TIMEOUT;
         let certificate = self.info.certificate.as_deref();
         let is_certificate_valid = certificate.is_none_or(|claims| {
-            claims.not_after > clock::wall() && !self.revocations.is_revoked(claims)
+            let is_revoked = |holder| self.access.get().is_revoked(holder);
+            claims.not_after > clock::wall() && !claims.member.as_ref().is_some_and(is_revoked)
         });
         // A follower resets the streams that it has forwarded, and is about to forward more.
         let is_abandoned = self.info.calls.are_abandoned() && !self.info.is_peer();

@@ -6,43 +6,39 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{CertificateClaims, FORWARDED_HEADER};
+use dagmar_client::connection::FORWARDED_HEADER;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::member::{MemberName, Role};
-use dagmar_common::time::WallTime;
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_proto::convert::to_status;
+use dagmar_proto::rules::MethodRule;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
-use super::connections::ConnectionInfo;
-use crate::auth::caller::Caller;
-use crate::auth::roles;
+use crate::auth::caller::{Caller, ClientAddress};
+use crate::auth::credential::Credential;
 use crate::grpc::leader_streams::{LEADERLESS_TIMEOUT, end_when_leaderless};
 use crate::raft::peers::{LeaderLocation, PeerNetwork, Roster};
 
 /// Identifies the caller of a forwarded call. Trusted only from other coordinators.
 const CALLER_HEADER: &str = "dagmar-caller";
+/// The address of that caller.
+const ADDRESS_HEADER: &str = "dagmar-caller-address";
+const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
+/// The methods that need the shared store.
+const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 /// How many times a call has been forwarded.
 const HOPS_HEADER: &str = "dagmar-hops";
 /// The second coordinator on the way may reach a leader that the first cannot.
 const HOPS_MAX: usize = 2;
 /// How long a call waits for a leader. An election takes one or two seconds.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a leader, the call is routed through another coordinator.
 const DETOUR_DELAY: Duration = Duration::from_secs(2);
-
-/// The caller of a forwarded call, as authenticated by the first coordinator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OriginalCaller {
-    Local,
-    Anonymous,
-    Member(CertificateClaims),
-}
 
 #[derive(Clone)]
 pub struct Forwarder {
@@ -58,9 +54,9 @@ impl Forwarder {
 
     fn is_leader_only(&self, request: &Request) -> bool {
         let path = request.uri().path();
-        roles::is_leader_only(path)
-            || (path == roles::STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER))
-            || (path.starts_with(roles::BLOB_SERVICE) && self.roster.store_error().is_some())
+        MethodRule::find(path).is_some_and(|rule| rule.leader_only)
+            || (path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER))
+            || (path.starts_with(BLOB_SERVICE) && self.roster.store_error().is_some())
     }
 
     /// Waits for a reachable leader, up to a timeout.
@@ -112,13 +108,12 @@ enum Route {
 }
 
 async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Response, Error> {
-    let caller = OriginalCaller::of(&request).to_header();
     let (parts, body) = request.into_parts();
     let mut request = axum::http::Request::new(tonic::body::Body::new(body));
     (*request.method_mut(), *request.uri_mut()) = (parts.method, parts.uri);
     *request.headers_mut() = parts.headers;
     request.headers_mut().remove(header::AUTHORIZATION);
-    request.headers_mut().insert(CALLER_HEADER, caller);
+    describe_origin(&parts.extensions, request.headers_mut());
     request.headers_mut().insert(HOPS_HEADER, HeaderValue::from(hops + 1));
     let ready = leader.ready().await.map_err(|error| leader_unreachable_error(&error))?;
     let mut response =
@@ -163,116 +158,26 @@ fn hops(headers: &HeaderMap) -> usize {
     count.unwrap_or(0)
 }
 
-impl OriginalCaller {
-    pub fn of(request: &Request) -> OriginalCaller {
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let claims = connection.and_then(|connection| connection.certificate.as_deref());
-        OriginalCaller::resolve(request.headers(), request.extensions().get::<Caller>(), claims)
-    }
-
-    /// The original caller: the one named in the headers if the certificate is a coordinator's,
-    /// otherwise the authenticated one.
-    fn resolve(
-        headers: &HeaderMap,
-        caller: Option<&Caller>,
-        certificate: Option<&CertificateClaims>,
-    ) -> OriginalCaller {
-        let is_peer = |claims: &&CertificateClaims| {
-            claims.member.as_ref().is_some_and(|member| member.role == Role::Peer)
-        };
-        if let Some(origin) =
-            certificate.filter(is_peer).and_then(|_| OriginalCaller::from_headers(headers))
-        {
-            return origin;
-        }
-        match (caller, certificate) {
-            (Some(Caller::Local), _) => OriginalCaller::Local,
-            (Some(Caller::Member(_)), Some(claims)) => OriginalCaller::Member(claims.clone()),
-            _ => OriginalCaller::Anonymous,
-        }
-    }
-
-    fn to_header(&self) -> HeaderValue {
-        let text = match self {
-            OriginalCaller::Local => "local".to_owned(),
-            OriginalCaller::Member(CertificateClaims {
-                member: Some(member),
-                not_before,
-                not_after,
-            }) => {
-                format!("{} {} {member}", not_before.0, not_after.0)
-            }
-            OriginalCaller::Member(_) | OriginalCaller::Anonymous => "nobody".to_owned(),
-        };
-        // Member names are ASCII.
-        HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("nobody"))
-    }
-
-    /// None if the call comes from its caller directly.
-    pub fn from_headers(headers: &HeaderMap) -> Option<OriginalCaller> {
-        let text = headers.get(CALLER_HEADER)?.to_str().ok()?;
-        let mut parts = text.split(' ');
-        Some(match (parts.next(), parts.next(), parts.next()) {
-            (Some("local"), None, None) => OriginalCaller::Local,
-            (Some(from), Some(until), Some(member)) => {
-                let time = |text: &str| text.parse().ok().map(WallTime);
-                let member = Some(MemberName::parse(member)?);
-                OriginalCaller::Member(CertificateClaims {
-                    member,
-                    not_before: time(from)?,
-                    not_after: time(until)?,
-                })
-            }
-            _ => OriginalCaller::Anonymous,
-        })
+/// Replaces whatever the client has sent with what the auth middleware has established. The leader
+/// checks the credential again, against its own state.
+pub(crate) fn describe_origin(extensions: &Extensions, headers: &mut HeaderMap) {
+    let credential = extensions.get().map_or(&Credential::None, Caller::credential);
+    let address = extensions.get().map(|ClientAddress(address)| address.to_string());
+    for (name, text) in [
+        (CALLER_HEADER, credential.to_string()),
+        (ADDRESS_HEADER, address.unwrap_or_default()),
+        (NAMESPACE_HEADER, extensions.get().map(Namespace::to_field).unwrap_or_default()),
+    ] {
+        // All of them are ASCII.
+        headers.insert(name, HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")));
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// None if the call comes from its caller directly.
+pub(crate) fn forwarded_credential(headers: &HeaderMap) -> Option<Credential> {
+    Some(Credential::parse(headers.get(CALLER_HEADER)?.to_str().unwrap_or_default()))
+}
 
-    #[test]
-    fn forwarding_preserves_the_caller() {
-        let member = MemberName {
-            cluster: "c0ffee".into(),
-            role: Role::Submitter,
-            name: "anna@host-1".into(),
-        };
-        let claims = CertificateClaims {
-            member: Some(member),
-            not_before: WallTime(-5),
-            not_after: WallTime(7),
-        };
-        for origin in
-            [OriginalCaller::Local, OriginalCaller::Anonymous, OriginalCaller::Member(claims)]
-        {
-            let headers =
-                HeaderMap::from_iter([(CALLER_HEADER.parse().unwrap(), origin.to_header())]);
-            assert_eq!(OriginalCaller::from_headers(&headers), Some(origin));
-        }
-        assert_eq!(OriginalCaller::from_headers(&HeaderMap::new()), None);
-    }
-
-    #[test]
-    fn a_call_that_is_forwarded_twice_keeps_its_caller() {
-        let claims = |role, name: &str| {
-            let member = MemberName { cluster: "c0ffee".into(), role, name: name.into() };
-            CertificateClaims {
-                member: Some(member),
-                not_before: WallTime(5),
-                not_after: WallTime(7),
-            }
-        };
-        let (anna, peer) = (claims(Role::Submitter, "anna"), claims(Role::Peer, "coordinator"));
-        let header = OriginalCaller::Member(anna.clone()).to_header();
-        let headers = HeaderMap::from_iter([(CALLER_HEADER.parse().unwrap(), header)]);
-        let caller = |claims: &CertificateClaims| Caller::Member(claims.member.clone().unwrap());
-        let origin = OriginalCaller::resolve(&headers, Some(&caller(&anna)), Some(&peer));
-        assert_eq!(origin, OriginalCaller::Member(anna.clone()));
-        // Only coordinators can call on behalf of others.
-        let bob = claims(Role::Viewer, "bob");
-        let origin = OriginalCaller::resolve(&headers, Some(&caller(&bob)), Some(&bob));
-        assert_eq!(origin, OriginalCaller::Member(bob));
-    }
+pub(crate) fn forwarded_address(headers: &HeaderMap) -> Option<ClientAddress> {
+    headers.get(ADDRESS_HEADER)?.to_str().ok()?.parse().ok().map(ClientAddress)
 }

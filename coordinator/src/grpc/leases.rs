@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::SecretLocation;
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker};
+use dagmar_common::member::WorkerBounds;
+use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::BootTime;
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
@@ -153,6 +156,10 @@ impl LeaseGrpc {
             }
             let mut message = from_worker(request).map_err(malformed_error)?;
             if let FromWorker::Hello(hello) = &mut message.message {
+                if let Caller::Member(member) = caller {
+                    check_labels(&member.bounds, &hello.labels)?;
+                    hello.namespaces = served_namespaces(&member.bounds, &hello.namespaces)?;
+                }
                 let Some(worker) = self.local_worker_id(hello.worker).await else { break };
                 hello.worker = worker;
             }
@@ -211,11 +218,53 @@ fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     }
 }
 
+/// The labels that announce a worker's secrets are not restricted.
+fn check_labels(bounds: &WorkerBounds, labels: &[(String, String)]) -> Result<(), Error> {
+    let Some(allowed) = &bounds.labels else { return Ok(()) };
+    let mut chosen = labels.iter().filter(|(key, _)| SecretLocation::from_label(key).is_none());
+    let Some((key, value)) = chosen.find(|label| !allowed.contains(label)) else { return Ok(()) };
+    let label = format!("{}={}", sanitize(key), sanitize(value));
+    Err(Error::new(
+        Code::Forbidden,
+        format!("this worker's token does not allow the label {label}"),
+    )
+    .with_help(format!("dagmar token create worker --label {label}    as an admin")))
+}
+
+/// A worker that names no namespaces serves those of its token.
+fn served_namespaces(bounds: &WorkerBounds, claimed: &NamespaceSet) -> Result<NamespaceSet, Error> {
+    let NamespaceSet::Only(names) = claimed else { return Ok(bounds.namespaces.clone()) };
+    let Some(excess) = names.iter().find(|name| !bounds.namespaces.contains(name)) else {
+        return Ok(claimed.clone());
+    };
+    let message = format!("this worker's token does not allow the namespace {excess}");
+    let allowed = bounds.namespaces.to_field().join(" or ");
+    Err(Error::new(Code::Forbidden, message).with_help(format!("pass --namespace with {allowed}")))
+}
+
 #[cfg(test)]
 mod tests {
-    use dagmar_common::member::{MemberName, Role};
+    use dagmar_common::member::Role;
 
     use super::*;
+    use crate::auth::caller::Identity;
+    use crate::auth::credential::Credential;
+
+    #[test]
+    fn a_worker_claims_no_more_than_its_token_allows() {
+        let set =
+            |names: &[&str]| NamespaceSet::named_or_all(names.iter().flat_map(|it| it.parse()));
+        let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+        let bounds = WorkerBounds {
+            namespaces: set(&["etl", "ml"]),
+            labels: Some([label("zone", "a")].into()),
+        };
+        assert_eq!(served_namespaces(&bounds, &NamespaceSet::All), Ok(set(&["etl", "ml"])));
+        assert_eq!(served_namespaces(&bounds, &set(&["ml"])), Ok(set(&["ml"])));
+        assert!(served_namespaces(&bounds, &set(&["ml", "default"])).is_err());
+        assert_eq!(check_labels(&bounds, &[label("secret/KEY", ""), label("zone", "a")]), Ok(()));
+        assert!(check_labels(&bounds, &[label("zone", "b")]).is_err());
+    }
 
     #[tokio::test]
     async fn a_stream_ends_on_leader_change_even_if_the_worker_keeps_sending() {
@@ -244,7 +293,8 @@ mod tests {
     #[test]
     fn a_hello_needs_this_protocol_version_and_the_callers_id() {
         let name = format!("{:032x}", 7);
-        let caller = Caller::Member(MemberName { cluster: "c".into(), role: Role::Worker, name });
+        let caller =
+            Caller::Member(Identity::unlisted(&name, Role::Worker, Credential::None).into());
         let check_worker = |worker: u128, protocol_version| {
             let worker_id = worker.to_be_bytes().to_vec();
             let program_version = "0.0.9".to_owned();

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::member::{MemberName, Role};
+use dagmar_common::member::Role;
+
+use crate::auth::caller::Identity;
 
 /// Open streams per client; more are refused. A terminal that follows a run has two.
 const CLIENT_STREAMS_MAX: usize = 200;
@@ -24,7 +26,7 @@ pub enum QuotaKind {
     Connection,
 }
 
-type Counts = Arc<Mutex<HashMap<(MemberName, QuotaKind), usize>>>;
+type Counts = Arc<Mutex<HashMap<(String, QuotaKind), usize>>>;
 
 #[derive(Default)]
 pub struct Quotas(Counts);
@@ -33,18 +35,18 @@ pub struct Quotas(Counts);
 #[derive(Debug)]
 pub struct Permit {
     counts: Counts,
-    key: (MemberName, QuotaKind),
+    key: (String, QuotaKind),
 }
 
 impl Quotas {
-    pub fn acquire(&self, member: &MemberName, kind: QuotaKind) -> Result<Permit, Error> {
+    pub fn acquire(&self, member: &Identity, kind: QuotaKind) -> Result<Permit, Error> {
         let (limit, noun) = match kind {
             QuotaKind::Stream => (CLIENT_STREAMS_MAX, "streams"),
             QuotaKind::Call => (CLIENT_CALLS_MAX, "calls"),
             QuotaKind::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
         };
         let limit = if member.role == Role::Worker { WORKER_QUOTA } else { limit };
-        let key = (member.clone(), kind);
+        let key = (member.name.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
@@ -75,12 +77,13 @@ impl Drop for Permit {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::credential::Credential;
 
     #[test]
     fn each_member_has_its_own_quota_of_each_resource() {
         let quotas = Quotas::default();
         let exhaust = |role, name: &str, kind| {
-            let member = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
+            let member = Identity::unlisted(name, role, Credential::None);
             std::iter::from_fn(|| quotas.acquire(&member, kind).ok()).collect::<Vec<_>>()
         };
         let mut anna = exhaust(Role::Viewer, "anna", QuotaKind::Stream);

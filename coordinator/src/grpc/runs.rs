@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dagmar_api::{
-    ApprovalRequest, ReproduceRequest, ReproducedCode, ResultReuse, RetryRequest, RetrySource,
-    RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
+    ApprovalRequest, Cancellation, ReproduceRequest, ReproducedCode, ResultReuse, RetryRequest,
+    RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -245,14 +245,16 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::CancelRunRequest>,
     ) -> Result<Response<v1::CancelRunResponse>, Status> {
+        let user = Caller::of(request.extensions()).submitter().name;
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
+        let reason = Cancellation::by(&user, &request.reason);
         let cancel = move |runs: &dyn RunService| {
             if request.skip_finalizers {
-                runs.cancel_without_finalizers(&run, id, &request.reason)
+                runs.cancel_without_finalizers(&run, id, &reason)
             } else {
-                runs.cancel(&run, id, &request.reason)
+                runs.cancel(&run, id, &reason)
             }
         };
         self.blocking(cancel).await?;
@@ -337,10 +339,11 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::PauseRunRequest>,
     ) -> Result<Response<v1::PauseRunResponse>, Status> {
+        let user = Caller::of(request.extensions()).submitter().name;
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
-        let by = (!request.resume).then_some(request.user);
+        let by = (!request.resume).then_some(user);
         self.blocking(move |runs| runs.pause(&run, id, by.as_deref())).await?;
         Ok(Response::new(v1::PauseRunResponse {}))
     }
@@ -358,12 +361,8 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ApproveStepRequest>,
     ) -> Result<Response<v1::ApproveStepResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::ApproveStepRequest { run_id, path, reject, comment, caller: local_user } =
-            request.into_inner();
-        let user = match caller {
-            Caller::Member(member) => member.name,
-            Caller::Local | Caller::Anonymous => local_user,
-        };
+        let v1::ApproveStepRequest { run_id, path, reject, comment } = request.into_inner();
+        let user = caller.submitter().name;
         if user.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
             return Err(to_status(

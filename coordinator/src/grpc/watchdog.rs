@@ -21,7 +21,6 @@ use tonic::Status;
 
 use super::quotas::Permit;
 use crate::auth::authorize::is_grpc;
-use crate::auth::roles;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Responses leave in chunks of this size, so that a slow client shows progress in a large message.
@@ -48,7 +47,9 @@ impl OpenCalls {
 pub struct Watchdog {
     /// The longest wait for a client to send or to read. An idle stream waits for no client.
     pub stall_timeout: Duration,
-    /// Fails once the caller is revoked or its credentials have expired.
+    /// Whether the client may send nothing for longer than that.
+    pub may_idle: bool,
+    /// Fails once the caller may no longer make this call.
     pub check_access: Box<dyn Fn() -> Result<(), Error> + Send>,
     pub connection: OpenCalls,
 }
@@ -80,7 +81,7 @@ impl Watchdog {
     pub async fn serve(self, mut request: Request, permit: Option<Permit>, next: Next) -> Response {
         let permit = permit.map(Arc::new);
         request.extensions_mut().insert(permit.clone());
-        let (may_idle, is_grpc) = (roles::may_idle(request.uri().path()), is_grpc(&request));
+        let (may_idle, is_grpc) = (self.may_idle, is_grpc(&request));
         let call = Arc::new(Call {
             request: Mutex::default(),
             response: Mutex::default(),

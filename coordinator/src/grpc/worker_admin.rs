@@ -17,35 +17,30 @@ use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
 use crate::auth::caller::Caller;
-use crate::auth::revocations::Revocations;
 use crate::live_runs::LiveRuns;
 
 pub struct WorkerAdminGrpc {
     live: Arc<LiveRuns>,
-    revocations: Arc<Revocations>,
 }
 
 impl WorkerAdminGrpc {
-    pub fn server(
-        live: LiveRuns,
-        revocations: Arc<Revocations>,
-    ) -> WorkerAdminServiceServer<WorkerAdminGrpc> {
-        WorkerAdminServiceServer::new(WorkerAdminGrpc { live: Arc::new(live), revocations })
+    pub fn server(live: LiveRuns) -> WorkerAdminServiceServer<WorkerAdminGrpc> {
+        WorkerAdminServiceServer::new(WorkerAdminGrpc { live: Arc::new(live) })
     }
 
-    /// Proposes a command for an existing worker, and returns its id.
+    /// Proposes a command for an existing worker.
     async fn propose_for_worker(
         &self,
         id: &[u8],
         command: impl FnOnce(WorkerId) -> Command + Send + 'static,
-    ) -> Result<WorkerId, Status> {
+    ) -> Result<(), Status> {
         let worker = worker_id(id).map_err(malformed_status)?;
         let propose = move |live: &LiveRuns| {
             let exists = move |state: &State, _| {
                 state.workers().any(|candidate| candidate.id == worker && !candidate.is_removed)
             };
             if live.read_workers(exists)? {
-                live.propose(&command(worker)).map(|()| worker)
+                live.propose(&command(worker))
             } else {
                 Err(Error::new(Code::NotFound, "worker not found")
                     .with_help("dagmar worker ls    lists all workers"))
@@ -123,13 +118,7 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::RemoveWorkerRequest>,
     ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
         let id = request.into_inner().worker_id;
-        let worker =
-            self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker }).await?;
-        // The certificate of a worker has its id as its name.
-        blocking(&self.revocations, move |revocations| {
-            revocations.revoke(&format!("{:032x}", worker.0))
-        })
-        .await?;
+        self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker }).await?;
         Ok(Response::new(v1::RemoveWorkerResponse {}))
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog};
+use dagmar_api::{ApprovalRequest, Cancellation, MetricPages, RunAccess, RunLog};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::record::retry::RetrySelection;
@@ -280,12 +280,12 @@ impl RunAccess for LiveRuns {
         dagmar_runs::metrics::stream(run_log, self.logs.clone(), request)
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
         if self.handle.quarantine().contains(run) {
             // Closing steps would wait for their conditions forever.
             return self.cancel_without_finalizers(run, request, reason);
         }
-        let (run, reason) = (run.clone(), reason.to_owned());
+        let (run, reason) = (run.clone(), reason.to_string());
         self.propose(&Command::Cancel { request, run, reason })
     }
 
@@ -293,13 +293,13 @@ impl RunAccess for LiveRuns {
         &self,
         run: &RunId,
         request: RequestId,
-        reason: &str,
+        reason: &Cancellation,
     ) -> Result<(), Error> {
         // The second cancel ends closing steps. Both share a log entry, so none of them starts.
         let cancel = |request| Command::Cancel {
             request: RequestId(request),
             run: run.clone(),
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
         };
         self.propose_batch(&[cancel(request.0), cancel(!request.0)])
     }

@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::Receiver;
-use dagmar_api::{ApprovalRequest, MetricPages, RunAccess, RunLog, interrupted_error};
+use dagmar_api::{
+    ApprovalRequest, Cancellation, MetricPages, RunAccess, RunLog, interrupted_error,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId, check_run_id};
 use dagmar_common::record::RunHold;
@@ -129,7 +131,12 @@ impl RunAccess for InterruptedRuns {
         dagmar_runs::metrics::stream(run_log, self.logs.clone(), request)
     }
 
-    fn cancel(&self, run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
+    fn cancel(
+        &self,
+        run: &RunId,
+        _request: RequestId,
+        _reason: &Cancellation,
+    ) -> Result<(), Error> {
         Err(interrupted_error(run))
     }
 

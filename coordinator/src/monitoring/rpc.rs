@@ -6,10 +6,9 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use dagmar_proto::rules::MethodRule;
 use metrics::{counter, describe_counter, describe_histogram, histogram};
 use tonic::{Code, Status};
-
-use crate::auth::roles;
 
 const CALLS: &str = "dagmar_rpc_requests_total";
 const DURATION: &str = "dagmar_rpc_duration_seconds";
@@ -25,12 +24,12 @@ pub fn measure(methods: Router) -> Router {
 
 async fn middleware(request: Request, next: Next) -> Response {
     // Only known methods become labels. Coordinators call each other all the time.
-    let path = roles::known_path(request.uri().path());
-    let method = path.and_then(|path| path.strip_prefix("/dagmar.v1."));
+    let rule = MethodRule::find(request.uri().path());
+    let method = rule.and_then(|rule| rule.path.strip_prefix("/dagmar.v1."));
     let Some(method) = method.filter(|method| !method.starts_with("PeerService/")) else {
         return next.run(request).await;
     };
-    let started_at = path.filter(|path| !roles::is_stream(path)).map(|_| Instant::now());
+    let started_at = rule.filter(|rule| !rule.is_stream).map(|_| Instant::now());
     let mut call = Call { method, started_at, code: Code::Cancelled };
     let response = next.run(request).await;
     // A call that fails before its first message has its status in the headers.

@@ -17,6 +17,7 @@ use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
 
+use crate::auth::view::PublishedAccess;
 use crate::quarantine::Quarantine;
 use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
@@ -137,6 +138,7 @@ impl From<DriverStopped> for Error {
 #[derive(Clone)]
 pub struct DriverHandle {
     inputs: Sender<DriverInput>,
+    access: PublishedAccess,
     holds: Holds,
     quarantine: Quarantine,
     consistency: Consistency,
@@ -173,12 +175,17 @@ impl DriverHandle {
         // most one message each in flight.
         let (inputs, receiver) = unbounded();
         let consistency = Consistency::Linearizable;
-        (DriverHandle { inputs, holds: Holds::default(), quarantine, consistency }, receiver)
+        let (access, holds) = Default::default();
+        (DriverHandle { inputs, access, holds, quarantine, consistency }, receiver)
     }
 
     /// A handle for the rest of a request, after a linearizable read or a proposal.
     pub fn monotonic(&self) -> DriverHandle {
         DriverHandle { consistency: Consistency::Monotonic, ..self.clone() }
+    }
+
+    pub fn access(&self) -> &PublishedAccess {
+        &self.access
     }
 
     /// The runs that background threads must skip.

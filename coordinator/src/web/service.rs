@@ -5,6 +5,7 @@ use axum::Router;
 use dagmar_api::artifacts::stored_content;
 use dagmar_common::context::Submitter;
 use dagmar_common::member::Role;
+use dagmar_common::namespace::Namespace;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
@@ -17,10 +18,9 @@ use super::download::{call, file_name};
 use super::signed_url::{ArtifactGrant, UrlSigner};
 use super::{METHOD_PREFIX, UI_METHODS};
 use crate::auth::caller::Caller;
-use crate::auth::roles;
+use crate::auth::credential::Credential;
+use crate::auth::rules;
 
-/// The creator of a URL, if the caller is not a member.
-const LOCAL_CREATOR: &str = "local-user";
 const CLUSTER_SERVICES: [&str; 3] = ["ClusterService/", "PipelineService/", "WorkerAdminService/"];
 
 /// Where the runs of a web UI are, with a name or an address to display.
@@ -37,7 +37,7 @@ impl UiSource {
     /// The methods that work here for a role, or for the local user.
     fn methods(&self, role: Option<Role>) -> Vec<String> {
         let is_available = |method: &&str| {
-            let access = roles::required_access(&format!("{METHOD_PREFIX}{method}"));
+            let access = rules::of(&format!("{METHOD_PREFIX}{method}"));
             let allows = |role| access.is_some_and(|access| access.allows(role));
             let needs_cluster = CLUSTER_SERVICES.iter().any(|service| method.starts_with(service));
             let exists = match self {
@@ -102,11 +102,12 @@ impl WebService for WebGrpc {
         let artifact = runs.get_artifact(lookup).await?.into_inner().artifact.unwrap_or_default();
         let content = stored_content(&artifact).map_err(|error| to_status(&error))?;
         let creator = match Caller::of(&extensions) {
-            Caller::Member(member) => member.name,
-            Caller::Local | Caller::Anonymous => LOCAL_CREATOR.to_owned(),
+            Caller::Member(member) => member.credential.to_string(),
+            Caller::Local | Caller::Anonymous => Credential::LocalUrl.to_string(),
         };
+        let namespace = extensions.get().map(Namespace::to_field).unwrap_or_default();
         let (sha256, created_at) = (content.hash.to_string(), clock::wall().0);
-        let grant = ArtifactGrant { selector, sha256, inline, creator, created_at };
+        let grant = ArtifactGrant { selector, sha256, inline, creator, created_at, namespace };
         Ok(Response::new(v1::CreateArtifactUrlResponse {
             url: self.signer.sign(&grant, file_name(&artifact)),
             expire_time: Some(timestamp(grant.expires_at())),

@@ -33,12 +33,15 @@ pub struct ArtifactGrant {
     pub sha256: String,
     #[prost(bool, tag = "3")]
     pub inline: bool,
-    /// The member whose quota and revocation apply to the download.
+    /// The [`Credential`](crate::auth::credential::Credential) with which the download is made.
     #[prost(string, tag = "4")]
     pub creator: String,
     /// A [`WallTime`].
     #[prost(int64, tag = "5")]
     pub created_at: i64,
+    /// Empty for `default`.
+    #[prost(string, tag = "6")]
+    pub namespace: String,
 }
 
 impl ArtifactGrant {

@@ -1,6 +1,6 @@
 //! An owner and its clients over a real socket.
 
-use dagmar_api::RunAccess;
+use dagmar_api::{Cancellation, RunAccess};
 use dagmar_client::Client;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
@@ -88,8 +88,11 @@ fn a_watcher_receives_the_end_before_the_socket_closes() {
 #[test]
 fn a_cancel_reaches_the_owner_with_its_reason() {
     let (fixture, client) = fixture();
-    client.cancel(fixture.live.run(), RequestId(7), "cancelled by anna").unwrap();
-    assert_eq!(fixture.runs.cancelled(), ["cancelled by anna"]);
+    client.cancel(fixture.live.run(), RequestId(7), &Cancellation::by("somebody", "typo")).unwrap();
+    assert_eq!(
+        fixture.runs.cancelled(),
+        [format!("cancelled by {}: typo", dagmar_daemon::user::name())]
+    );
 }
 
 #[test]

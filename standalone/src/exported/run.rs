@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
-use dagmar_api::{CompletedRun, RunAccess, new_request_id};
+use dagmar_api::{Cancellation, CompletedRun, RunAccess, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind, is_inside};
 use dagmar_common::ids::RunId;
@@ -179,7 +179,7 @@ impl ExportedRun {
                 process.engine.runs().cancel(
                     run,
                     new_request_id()?,
-                    &format!("{limit}{STOP_REASON}"),
+                    &Cancellation::automatic(&format!("{limit}{STOP_REASON}")),
                 )?;
             }
             let Replay::MissingRecord(step) = wait_for_end(&process, is_stopped)? else {
@@ -279,7 +279,9 @@ impl ExportedRun {
         let mut is_stopped = false;
         // The request fails if the run has already ended.
         let cancel = || {
-            new_request_id().map(|id| process.engine.runs().cancel(run, id, STOP_REASON).is_ok())
+            new_request_id().map(|id| {
+                process.engine.runs().cancel(run, id, &Cancellation::automatic(STOP_REASON)).is_ok()
+            })
         };
         loop {
             select! {

@@ -210,7 +210,7 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     cluster.project.dagmar(&["dev", "start", names[2], "--data", "d"]);
     second.wait_for(&failed(&third, "damaged_log"), 1.0);
 
-    // The last one can be scraped after a restart, although it knows no revocations.
+    // The last one can be scraped after a restart, with the tokens in its own log.
     stop(names[1], &second);
     cluster.dev(&["start", names[1]]);
     wait_until("it listens", || TcpStream::connect(&second.address).ok());

@@ -1,6 +1,8 @@
 //! Authentication, isolation and secrets.
 
+pub mod access_matrix;
 pub mod isolation;
+pub mod members;
 pub mod project_safety;
 pub mod revocation;
 pub mod secrets;

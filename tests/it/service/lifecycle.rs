@@ -1,6 +1,6 @@
 //! Submitting, finding, following, pausing, approving and cancelling runs.
 
-use dagmar_api::{ApprovalRequest, StartMode, list_runs, new_request_id};
+use dagmar_api::{ApprovalRequest, Cancellation, StartMode, list_runs, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
@@ -98,10 +98,14 @@ fn only_a_paused_run_resumes() {
 fn a_cancellation_keeps_its_reason_and_is_refused_after_the_end() {
     on_each_backend(NEEDS_APPROVAL, |target| {
         let (service, run) = (&target.service, target.start("r", &[]));
-        let cancel = || service.cancel(&run, new_request_id().unwrap(), "not needed");
+        let reason = Cancellation::by(dagmar_daemon::user::name(), "not needed");
+        let cancel = || service.cancel(&run, new_request_id().unwrap(), &reason);
         cancel().unwrap();
         let summary = target.wait(&run);
-        assert_eq!((summary.status, &*summary.reason), (RunStatus::Cancelled, "not needed"));
+        assert_eq!(
+            (summary.status, &*summary.reason),
+            (RunStatus::Cancelled, &*reason.to_string())
+        );
         assert_eq!(code(cancel()), Some(Code::RunEnded));
     });
 }

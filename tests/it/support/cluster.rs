@@ -131,7 +131,7 @@ pub fn copy_authority(project: &TestProject, from: &str, to: &str) {
 
 /// Joins the cluster over TLS, and returns the certificate's file.
 pub fn join(cluster: &Cluster, role: &str) -> PathBuf {
-    let result = cluster.dagmar(&["token", "create", role, "--quiet"]);
+    let result = cluster.dagmar(&["token", "create", role, "--name", role, "--quiet"]);
     cluster.project.write("join", &result.out);
     let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
     let home = cluster.project.path("home");

@@ -24,7 +24,7 @@ fn only_the_methods_of_the_web_ui_are_served() {
         assert!(call("RunService/ListRuns", "{}").starts_with("HTTP/1.1 200"));
         for (method, body) in [
             ("AccessService/CreateToken", r#"{"role": "ROLE_ADMIN"}"#),
-            ("AccessService/RemoveMember", r#"{"name": "anna"}"#),
+            ("AccessService/Revoke", r#"{"name": "anna"}"#),
             ("ClusterService/GetBackup", "{}"),
             ("RunService/SubmitRun", "{}"),
             ("RunService/RemoveRuns", "{}"),

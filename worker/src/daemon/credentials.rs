@@ -83,7 +83,7 @@ fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Crede
         Error::new(Code::Internal, format!("cannot start the async runtime: {error}"))
     })?;
     let key = MemberKey::generate()?;
-    let attempt = || runtime.block_on(connection::join(endpoints, token, &key, "worker", path));
+    let attempt = || runtime.block_on(connection::join(endpoints, token, &key, path));
     retry_while_unreachable(endpoints, attempt)?;
     connection::write_private_file(
         &path.with_extension(TOKEN_HASH_EXTENSION),

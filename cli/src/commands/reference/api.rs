@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::member::Role;
-use dagmar_coordinator::auth::roles::{MethodAccess, required_access};
 use dagmar_proto::json::comment;
+use dagmar_proto::rules::{MethodRule, Scope};
 use prost_reflect::{
     DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
 };
@@ -19,7 +19,8 @@ supports reflection. For examples, see [API clients](../guides/api-clients.md).
 
 - **Authentication.** Send a client certificate, or an API token as `authorization: Bearer TOKEN`.
 - **Roles (RBAC).** Each method lists the least privileged role that may call it. Each of `viewer`, `submitter`,
-  `operator` and `admin` includes the roles before it. See [security](../operations/security.md).
+  `operator` and `admin` includes the roles before it. Unless stated otherwise, the role is needed in the namespace of
+  the header `dagmar-namespace`, or else in `default`. See [access control](../operations/access.md).
 - **JSON over HTTP.** Send a `POST` request with `content-type: application/json` to the route of a method. Messages use
   the standard protobuf JSON mapping, with field names in `lowerCamelCase`. A streamed response has one message per line.
 - **Errors.** A failed gRPC call has an [Error](#error) in its status details. See the [error reference](errors.md).
@@ -82,8 +83,8 @@ fn route(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
-fn access(method: &MethodDescriptor) -> MethodAccess {
-    required_access(&route(method)).expect("every method has an access rule")
+fn access(method: &MethodDescriptor) -> &'static MethodRule {
+    MethodRule::find(&route(method)).expect("every method has an access rule")
 }
 
 fn method_section(page: &mut Page, method: &MethodDescriptor) {
@@ -94,7 +95,13 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
     };
     let request = message(method.input(), method.is_client_streaming());
     let response = message(method.output(), method.is_server_streaming());
-    let role = access(method).min_role().map_or("none".to_owned(), |role| format!("`{role}`"));
+    let scope = match access(method).scope {
+        Scope::Any => " in any namespace",
+        Scope::EveryNamespace => " in every namespace",
+        Scope::Cluster => " in the whole cluster",
+        Scope::Namespace | Scope::Public | Scope::Unspecified => "",
+    };
+    let role = access(method).role.map_or("none".to_owned(), |role| format!("`{role}`{scope}"));
     let json = if method.is_client_streaming() {
         "not available".to_owned()
     } else {

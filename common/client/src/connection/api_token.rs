@@ -1,4 +1,4 @@
-//! API tokens: bearer tokens with a name and a role, for clusters at `https://` URLs.
+//! API tokens: bearer tokens of members, for clusters at `https://` URLs.
 
 use std::fmt;
 use std::path::Path;
@@ -34,7 +34,7 @@ impl fmt::Debug for ApiToken {
 }
 
 impl ApiToken {
-    /// None for any other text. So the local token and join tokens, which cannot be revoked, are
+    /// None for any other text. So the local token and join tokens are
     /// never sent to a URL by mistake.
     pub fn parse(text: &str) -> Option<ApiToken> {
         let text = text.trim();
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn only_api_tokens_are_accepted() {
-        let token = ApiToken::parse("dagmar-program.viewer.1.2.anna@example.com.0f\n").unwrap();
+        let token = ApiToken::parse("dagmar-program.viewer.1.2.0f\n").unwrap();
         assert_eq!((token.role, token.expires_at), (Role::Viewer, WallTime(2)));
         assert_eq!(format!("{token:?}"), "ApiToken");
         for other in ["0123abcd", "dagmar1.a.viewer.17.1.n.m", "dagmar-program.viewer.1", ""] {

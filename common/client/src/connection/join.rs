@@ -16,7 +16,7 @@ use super::tls::{self, Trust};
 use super::{AddressList, Connection, authorized, join_channel, unresponsive_error};
 
 const PREFIX: &str = "dagmar1.";
-const PARTS: usize = 7;
+const PARTS: usize = 6;
 
 /// A token for joining a cluster. It contains the hash of the cluster's CA, so that it is never
 /// sent to another cluster.
@@ -72,15 +72,11 @@ pub async fn join(
     addresses: &AddressList,
     token: &JoinToken,
     key: &MemberKey,
-    name: &str,
     path: &Path,
 ) -> Result<(), Error> {
     let connection = connect(addresses, token).await?;
-    let request = v1::JoinRequest {
-        token: token.text.clone(),
-        signing_request: signing_request(&key.0)?,
-        name: name.to_owned(),
-    };
+    let request =
+        v1::JoinRequest { token: token.text.clone(), signing_request: signing_request(&key.0)? };
     let signed = AccessServiceClient::new(connection).join(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
     let signed = [&*signed.certificate, &*signed.ca_certificate];
@@ -126,8 +122,8 @@ mod tests {
     #[test]
     fn truncated_tokens_are_rejected() {
         assert!(JoinToken::parse("0123abcd").is_none());
-        assert!(JoinToken::parse("dagmar1.a.worker.17.1.n.m\n").is_some_and(|token| token.is_ok()));
-        for truncated in ["dagmar1.", "dagmar1.a.worker.17.1.n", "dagmar1.a.worker.17.1.n."] {
+        assert!(JoinToken::parse("dagmar1.a.worker.n.17.m\n").is_some_and(|token| token.is_ok()));
+        for truncated in ["dagmar1.", "dagmar1.a.worker.n.17", "dagmar1.a.worker.n.17."] {
             assert!(JoinToken::parse(truncated).is_some_and(|token| token.is_err()), "{truncated}");
         }
     }

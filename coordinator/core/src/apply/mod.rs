@@ -4,6 +4,7 @@ mod admission;
 mod alerts;
 mod children;
 mod decisions;
+mod members;
 mod namespaces;
 mod outcomes;
 mod pipelines;
@@ -128,7 +129,7 @@ impl State {
                 self.on_decided(entry, run, (node, ticket), decision, out)
             }
             Command::Pipeline { name, change } => self.on_pipeline_change(entry, &name, *change),
-            Command::RevokeMember { member, until } => self.on_revoke_member(&member, until),
+            Command::Member(change) => self.on_member_change(entry, *change),
             Command::AlertDone { number } => {
                 self.alerts.remove(number);
                 Reply::Done

@@ -7,7 +7,7 @@ use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::LeaseState;
 use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::time::{Span, WallTime};
+use dagmar_common::time::Span;
 use dagmar_common::usage::Enforcement;
 
 use crate::command::WorkerHello;
@@ -262,7 +262,9 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
+        let certified = self.scoped_worker_id(worker);
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        Arc::make_mut(&mut self.members).revoke_worker_certificate(certified, entry.now);
         if self.workers.get(worker).readiness != Readiness::Removed {
             self.remove_worker(entry, worker, units, out);
         }
@@ -287,13 +289,6 @@ impl State {
         row.readiness = Readiness::Removed;
         self.workers.capacity -= u64::from(std::mem::take(&mut row.cpu_millis));
         out.effects.push(Effect::Stale { worker });
-    }
-
-    /// Revocations are kept forever: there are few, and certificates can be long-lived.
-    pub(super) fn on_revoke_member(&mut self, member: &str, until: WallTime) -> Reply {
-        let latest = self.revocations.entry(member.into()).or_default();
-        *latest = until.max(*latest);
-        Reply::Done
     }
 
     /// Removes every worker of the old cluster. That cluster may still be running, so its workers

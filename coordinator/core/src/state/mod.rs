@@ -26,7 +26,7 @@ use cow_table::Column;
 use dagmar_common::ids::{
     ClusterId, Digest, HistoryPosition, LogIndex, RunId, RunNo, WorkerId, WorkerNo,
 };
-use dagmar_common::time::{LogTime, WallTime};
+use dagmar_common::time::LogTime;
 use graph::SharedGraph;
 use lease::Leases;
 use request::Requests;
@@ -39,6 +39,7 @@ use worker::{LeaderEpoch, Workers};
 use crate::alerts::Alerts;
 use crate::deployment::Deployments;
 use crate::effect::mix_hash;
+use crate::members::MemberTable;
 use crate::namespaces::NamespaceTable;
 use crate::placement::Scheduler;
 use crate::placement::locality::FileHolders;
@@ -65,8 +66,8 @@ pub struct State {
     pub(crate) requests: Requests,
     pub(crate) staging: Staging,
     pub(crate) scheduler: Scheduler,
-    /// Removed members by name; their certificates issued up to this time are revoked.
-    pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
+    /// Shared with the threads that authenticate callers, and copied on each change.
+    pub(crate) members: Arc<MemberTable>,
     pub(crate) alerts: Alerts,
     pub(crate) deployments: Deployments,
     /// The workers that have local copies of large files.
@@ -123,7 +124,7 @@ impl State {
             requests: Requests::default(),
             staging: Staging::default(),
             scheduler: Scheduler::default(),
-            revocations: BTreeMap::new(),
+            members: Arc::default(),
             alerts: Alerts::default(),
             deployments: Deployments::default(),
             file_holders: FileHolders::new(),
@@ -180,9 +181,8 @@ impl State {
         !self.leases.is_empty()
     }
 
-    /// The removed members, each with the time up to which its certificates are revoked.
-    pub fn revocations(&self) -> impl Iterator<Item = (&str, WallTime)> {
-        self.revocations.iter().map(|(member, until)| (&**member, *until))
+    pub fn members(&self) -> &Arc<MemberTable> {
+        &self.members
     }
 
     /// An index of the history that was complete at this position has every run that left the

@@ -16,6 +16,7 @@ use crate::alerts::Alerts;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
+use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;
 use crate::placement::fair_share::Account;
@@ -92,6 +93,7 @@ numbered!(EndReason {
     BindError = 23,
 });
 
+encoded!(MemberTable, MemberRefusal);
 encoded!(Alerts);
 encoded!(DeploymentRows, PipelineRefusal);
 
@@ -709,6 +711,7 @@ impl Pack for Refusal {
             Refusal::Namespace { namespace, reason } => {
                 (20_u8, (namespace.clone(), *reason)).pack(writer)
             }
+            Refusal::Member(refusal) => (21_u8, refusal.clone()).pack(writer),
             Refusal::StagingFull => writer.varint(6),
             Refusal::RequestReused => writer.varint(7),
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
@@ -738,6 +741,7 @@ impl Pack for Refusal {
                 let (namespace, reason) = Pack::unpack(reader)?;
                 Refusal::Namespace { namespace, reason }
             }
+            21 => Refusal::Member(Pack::unpack(reader)?),
             6 => Refusal::StagingFull,
             7 => Refusal::RequestReused,
             8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },

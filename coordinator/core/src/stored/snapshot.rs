@@ -44,7 +44,7 @@ impl State {
             requests: self.requests.freeze(),
             staging: self.staging.freeze(),
             scheduler: self.scheduler.freeze(),
-            revocations: self.revocations.clone(),
+            members: self.members.clone(),
             alerts: self.alerts.clone(),
             deployments: self.deployments.freeze(),
             file_holders: self.file_holders.clone(),
@@ -164,7 +164,7 @@ impl Pack for State {
         self.scheduler.pack(writer);
         self.run_queue.pack(writer);
         self.ruleset.pack(writer);
-        self.revocations.pack(writer);
+        self.members.pack(writer);
         self.alerts.pack(writer);
         self.file_holders.pack(writer);
         self.deployments.rows.pack(writer);
@@ -191,7 +191,7 @@ impl Pack for State {
         state.scheduler = Pack::unpack(reader)?;
         state.run_queue = Pack::unpack(reader)?;
         state.ruleset = Pack::unpack(reader)?;
-        state.revocations = Pack::unpack(reader)?;
+        state.members = Arc::new(Pack::unpack(reader)?);
         state.alerts = Pack::unpack(reader)?;
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Deployments::from_rows(Pack::unpack(reader)?);

@@ -14,6 +14,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
+use dagmar_common::member::TokenId;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
@@ -33,6 +34,7 @@ use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
     ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
 };
+use crate::members::{KeyId, MemberChange};
 use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
@@ -64,7 +66,7 @@ fn batch_with_all_commands() -> CommandBatch {
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
         Command::AlertDone { number: 300 },
-        Command::RevokeMember { member: "anna@laptop".into(), until: WallTime(-7) },
+        Command::Member(Box::new(MemberChange::Redeem { token: TokenId(7), key: KeyId(8) })),
         Command::SetPool { name: "warehouse".into(), size: Some(4) },
         Command::TestOnly,
     ]);

@@ -11,7 +11,7 @@ mod trace_check;
 pub mod written_files;
 
 use changes::InvalidationScope;
-use dagmar_api::{RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
+use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
@@ -257,7 +257,7 @@ pub fn end_paused(
     let (request, reason) = (new_request_id()?, format!("ended while paused, {purpose}"));
     backend.with_run(run, |access| {
         let changes = access.watch(run, WatchDetail::Steps)?;
-        access.cancel_without_finalizers(run, request, &reason)?;
+        access.cancel_without_finalizers(run, request, &Cancellation::automatic(&reason))?;
         changes.iter().for_each(drop);
         Ok(())
     })?;

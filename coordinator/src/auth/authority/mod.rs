@@ -1,13 +1,11 @@
 //! The cluster's certificate authority (CA): signs member certificates and issues tokens.
 
-mod high_water_mark;
 mod names;
 mod tokens;
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use dagmar_client::connection::{
     CertificateClaims, SERVER_NAME, authority_hash, write_private_file,
@@ -16,16 +14,16 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_coordinator_core::members::{CERTIFICATE_LIFETIME, KeyId, NewToken};
 use dagmar_daemon::clock;
 use dagmar_storage::files::sync_all;
-pub use high_water_mark::SigningHighWaterMark;
 pub use names::{check_client_name, is_coordinator_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
     SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
-pub use tokens::{AdmittedMember, JoinAttempt, JoinGrant, TokenIssuer};
+pub use tokens::TokenIssuer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certification_request::X509CertificationRequest;
@@ -40,10 +38,7 @@ pub const FILES: [&str; 2] = [CERTIFICATE_FILE, KEY_FILE];
 
 /// Clocks of other machines may be behind.
 const BACKDATE_BY: Span = Span::from_secs(3_600);
-const MEMBER_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
 const AUTHORITY_LIFETIME: Span = Span::from_secs(20 * 365 * 24 * 3_600);
-/// Certificate times have a resolution of one second.
-const SECOND: Span = Span::from_secs(1);
 const ID_BYTES: usize = 8;
 
 pub struct CertificateAuthority {
@@ -53,8 +48,7 @@ pub struct CertificateAuthority {
     pem: String,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
-    pub tokens: Arc<TokenIssuer>,
-    pub high_water_mark: Arc<SigningHighWaterMark>,
+    pub tokens: TokenIssuer,
 }
 
 /// A coordinator's TLS certificate chain and key.
@@ -92,17 +86,9 @@ impl CertificateAuthority {
             .and_then(|claims| claims.member)
             .ok_or_else(damaged)?;
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|_| damaged())?;
-        let tokens = Arc::new(TokenIssuer::open(data_dir, Digest::of(key_pair.serialized_der()))?);
+        let tokens = TokenIssuer::new(Digest::of(key_pair.serialized_der()));
         let issuer = Issuer::from_ca_cert_der(&der, key_pair).map_err(|_| damaged())?;
-        let high_water_mark = Arc::new(SigningHighWaterMark::open(data_dir)?);
-        Ok(CertificateAuthority {
-            cluster: member.cluster,
-            pem,
-            certificate: der,
-            issuer,
-            tokens,
-            high_water_mark,
-        })
+        Ok(CertificateAuthority { cluster: member.cluster, pem, certificate: der, issuer, tokens })
     }
 
     /// Whether a data directory contains a CA.
@@ -123,45 +109,20 @@ impl CertificateAuthority {
         &self.pem
     }
 
-    /// Issues a join token.
-    pub fn issue_join_token(&self, grant: JoinGrant) -> Result<String, Error> {
-        let nonce = random_hex::<ID_BYTES>()?;
-        Ok(self.tokens.issue_join_token(&authority_hash(&self.certificate), grant, &nonce))
+    pub fn issue_join_token(&self, role: Role, token: NewToken) -> String {
+        self.tokens.issue_join_token(&authority_hash(&self.certificate), role, token)
     }
 
-    /// Redeems a join token and signs the holder's certificate. The requested name is ignored for
-    /// workers, which get a unique id.
-    pub fn admit(&self, admission: &JoinAttempt<'_>, now: WallTime) -> Result<String, Error> {
-        let request = verify_signing_request(admission.signing_request)?;
-        let key = Digest::of(request.der_bytes());
-        let AdmittedMember { role, name, revoked_until } =
-            self.tokens.redeem(admission, &key, now)?;
-        if let Some(revoked_until) = revoked_until {
-            wait_past_revocation(revoked_until, now)?;
-        }
-        self.sign(admission.signing_request, role, &name, revoked_until, now)
-    }
-
-    /// Signs a member's certificate and returns it in PEM. It becomes valid later than
-    /// `revoked_until`, the time up to which the member's certificates are revoked.
+    /// Signs a member's certificate and returns it in PEM.
     pub fn sign(
         &self,
         request: &[u8],
-        role: Role,
-        name: &str,
-        revoked_until: Option<WallTime>,
+        holder: &MemberName,
         now: WallTime,
     ) -> Result<String, Error> {
         let request = verify_signing_request(request)?;
-        let member = MemberName { cluster: self.cluster.clone(), role, name: name.to_owned() };
-        if MemberName::parse(&member.to_string()).is_none() {
-            return Err(Error::new(Code::Usage, format!("invalid member name {name:?}"))
-                .with_help("use only letters, digits, `-`, `_`, `.` and `@`"));
-        }
-        let not_before = backdated(now)
-            .max(revoked_until.map_or(WallTime(0), |revoked_until| revoked_until.plus(SECOND)));
-        self.high_water_mark.record(now)?;
-        let certificate = certificate_params(&member, not_before, now.plus(MEMBER_LIFETIME))?;
+        let certificate =
+            certificate_params(holder, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
         let certificate = certificate.signed_by(&request, &self.issuer);
         certificate.map(|signed| signed.pem()).map_err(signing_error)
     }
@@ -170,8 +131,9 @@ impl CertificateAuthority {
     pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
         let key = KeyPair::generate().map_err(signing_error)?;
         let name = names::COORDINATOR.to_owned();
-        let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name };
-        let certificate = certificate_params(&member, backdated(now), now.plus(MEMBER_LIFETIME))?;
+        let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name, id: None };
+        let certificate =
+            certificate_params(&member, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
         let signed = certificate.signed_by(&key, &self.issuer).map_err(signing_error)?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der());
@@ -180,28 +142,18 @@ impl CertificateAuthority {
     }
 }
 
-/// A revocation further in the future than this was dated by a wrong clock.
-const REVOCATION_WAIT_MAX: Span = Span::from_secs(2);
-
-/// Waits out the second of the revocation. A new certificate must start after it and has a
-/// resolution of one second, so it would otherwise not be valid yet.
-fn wait_past_revocation(revoked_at: WallTime, now: WallTime) -> Result<(), Error> {
-    let wait = revoked_at.plus(SECOND).since(now);
-    if wait > REVOCATION_WAIT_MAX {
-        let message = format!("a member with this name was removed at {}", revoked_at.rfc3339());
-        return Err(Error::new(Code::Forbidden, message)
-            .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
-            .with_help("choose another name, or try again after that time"));
-    }
-    std::thread::sleep(wait.as_std());
-    Ok(())
+/// Verifies a certificate signing request, and identifies its key.
+pub(super) fn key_id(request: &[u8]) -> Result<KeyId, Error> {
+    let Digest(hash) = Digest::of(verify_signing_request(request)?.der_bytes());
+    Ok(KeyId(u128::from_be_bytes(std::array::from_fn(|index| hash[index]))))
 }
 
 /// Creates the CA of a new cluster. The key is written before the certificate that needs it.
 fn create_ca(certificate: &Path, key: &Path) -> Result<(), Error> {
     let key_pair = KeyPair::generate().map_err(signing_error)?;
     let name = names::AUTHORITY.to_owned();
-    let member = MemberName { cluster: random_hex::<ID_BYTES>()?, role: Role::Peer, name };
+    let member =
+        MemberName { cluster: random_hex::<ID_BYTES>()?, role: Role::Peer, name, id: None };
     let now = clock::wall();
     let mut parameters = certificate_params(&member, backdated(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

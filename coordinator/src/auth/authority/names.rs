@@ -1,5 +1,4 @@
-//! Valid names for users and API clients. Revocation is by name, so they must never share one with
-//! a coordinator or a worker.
+//! Valid names for members, which must never be mistaken for a coordinator, a worker or an id.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::is_name;
@@ -8,20 +7,21 @@ use dagmar_common::member::is_name;
 pub(super) const COORDINATOR: &str = "coordinator";
 /// The name in the CA certificate.
 pub(super) const AUTHORITY: &str = "authority";
-const WORKER_ID_DIGITS: usize = 32;
+/// The lengths of the ids of members and tokens, and of workers.
+const ID_DIGITS: [usize; 2] = [16, 32];
 
-/// Rejects an invalid or reserved name for a user or an API client.
+/// Rejects an invalid or reserved name for a member.
 pub fn check_client_name(name: &str) -> Result<(), Error> {
     let reason = if !is_name(name) {
         "a name consists of up to 64 letters, digits, `-`, `_`, `.` and `@`"
     } else if is_coordinator_name(name) {
         "this name is reserved for coordinators"
-    } else if name.len() == WORKER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        "names of 32 hexadecimal digits are reserved for workers"
+    } else if ID_DIGITS.contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        "names of 16 or 32 hexadecimal digits are reserved for IDs"
     } else {
         return Ok(());
     };
-    let message = format!("invalid user or client name \"{}\"", sanitize(name));
+    let message = format!("invalid member name \"{}\"", sanitize(name));
     Err(Error::new(Code::Usage, message).with_detail(reason).with_help("choose another name"))
 }
 

@@ -23,6 +23,7 @@ use self::counters::EndCounters;
 use self::instruments::Instruments;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
+use crate::auth::view::PublishedAccess;
 use crate::background::child_runs::ChildRuns;
 use crate::background::condition_evaluator::Evaluator;
 use crate::background::run_sinks::AlertDispatcher;
@@ -61,6 +62,7 @@ pub enum DriverError {
 /// The parts that a driver owns.
 pub struct DriverParts<L> {
     pub member: DriverMember,
+    pub access: PublishedAccess,
     pub disk: DiskThread,
     pub snapshots: SnapshotWriter,
     /// Archives ended runs; None if the owner of the coordinator does that.
@@ -102,6 +104,7 @@ impl<L: WorkerTransport> Driver<L> {
     /// Runs until the driver is stopped or something breaks. Campaigns at once: a single replica
     /// has nobody to wait for, and others refuse while they have a leader.
     pub fn run(mut self) -> Result<(), DriverError> {
+        self.parts.access.update(self.parts.member.state());
         let result = self.serve();
         // Clients that still wait learn that this driver will not reply.
         for reply_sender in self.parts.member.abandon() {
@@ -254,6 +257,7 @@ impl<L: WorkerTransport> Driver<L> {
     ) -> Result<(), DriverError> {
         let DriverParts {
             member,
+            access,
             disk,
             snapshots,
             archiver,
@@ -271,6 +275,7 @@ impl<L: WorkerTransport> Driver<L> {
                 disk.persist(persist);
             }
             MemberOutput::Applied(entry) => {
+                access.update(member.state());
                 let effects = member.effects().len();
                 tracing::debug!(index = %entry.position.index, effects, "applied entry");
                 for effect in member.effects() {
@@ -334,6 +339,7 @@ impl<L: WorkerTransport> Driver<L> {
             }
             MemberOutput::ToPeer(message) => self.send(message),
             MemberOutput::Installed(meta) => {
+                access.update(member.state());
                 tracing::info!(index = %meta.index, "installed the leader's snapshot");
                 self.watchers.reset_all();
             }

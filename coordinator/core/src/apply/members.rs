@@ -1,0 +1,30 @@
+//! Changes to members and tokens.
+
+use std::sync::Arc;
+
+use crate::effect::{Refusal, Reply};
+use crate::members::{MemberChange, MemberRefusal};
+use crate::rules::EntryContext;
+use crate::state::State;
+
+impl State {
+    pub(super) fn on_member_change(&mut self, entry: EntryContext, change: MemberChange) -> Reply {
+        let applied = self.resolve_references(change).and_then(|change| {
+            Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
+        });
+        applied.map_or_else(|refusal| Reply::Refused(Refusal::Member(refusal)), |()| Reply::Done)
+    }
+
+    /// Checks the namespaces that a change names, and translates a worker's id in this cluster to
+    /// the one in its certificate.
+    fn resolve_references(&self, mut change: MemberChange) -> Result<MemberChange, MemberRefusal> {
+        if let MemberChange::RevokeWorker { worker, .. } = &mut change {
+            *worker = self.scoped_worker_id(*worker);
+        }
+        let missing = change.granted_namespaces().find(|it| self.namespaces.get(it).is_none());
+        match missing.cloned() {
+            Some(namespace) => Err(MemberRefusal::NotNamespaceAdmin(namespace)),
+            None => Ok(change),
+        }
+    }
+}

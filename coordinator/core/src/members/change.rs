@@ -1,0 +1,441 @@
+//! The changes to members and tokens, and who may make them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::encoding::encode_into;
+use dagmar_common::ids::WorkerId;
+use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
+use dagmar_common::namespace::{Namespace, NamespaceSet};
+use dagmar_common::time::{LogTime, Span, WallTime};
+
+use super::{
+    Administrator, CERTIFICATE_LIFETIME, KeyId, MemberKind, MemberRow, MemberTable,
+    ROWS_PER_NAMESPACE_MAX, SsoSubject, TOKENS_PER_MEMBER_MAX, TokenKind, TokenRow,
+};
+
+/// How long a member of single sign-on keeps its name after its last session.
+const SSO_RETENTION: Span = Span::from_secs(90 * 24 * 3_600);
+
+/// A `member` or a `target` that is text is a name or an id. Each `new_id` is random, and is used
+/// only if the member does not exist yet.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum MemberChange {
+    Invite(Invitation),
+    /// Uses a join token. A response may be lost, so the same key can repeat this.
+    Redeem {
+        token: TokenId,
+        key: KeyId,
+    },
+    /// The member gets a new certificate.
+    Renew {
+        member: MemberId,
+    },
+    SignIn {
+        new_id: MemberId,
+        name: String,
+        subject: SsoSubject,
+        grants: Grants,
+        token: NewToken,
+    },
+    /// Ends a session. Other tokens are not affected.
+    SignOut {
+        token: TokenId,
+    },
+    /// A certificate of an external CA has been seen.
+    RegisterExternal {
+        new_id: MemberId,
+        name: String,
+        role: Role,
+    },
+    SetRole {
+        by: Administrator,
+        member: String,
+        role: Option<Role>,
+        scope: NamespaceSet,
+    },
+    /// Revokes a token or a member.
+    Revoke {
+        by: Administrator,
+        target: String,
+    },
+    /// Also revokes the worker's join token, with which it could return under a new key.
+    RevokeWorker {
+        by: Administrator,
+        worker: WorkerId,
+    },
+    Remove {
+        by: Administrator,
+        member: String,
+    },
+}
+
+/// A token that an admin creates, and the member that it is for.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Invitation {
+    pub by: Administrator,
+    pub new_id: MemberId,
+    pub name: String,
+    pub role: Role,
+    pub scope: NamespaceSet,
+    /// The labels that workers may have; None allows all.
+    pub labels: Option<BTreeSet<(String, String)>>,
+    /// Whether the member may exist already.
+    pub reuse: bool,
+    pub token: NewToken,
+    /// None for an API token.
+    pub max_uses: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NewToken {
+    pub id: TokenId,
+    pub expires_at: WallTime,
+}
+
+/// Why a change or a credential is refused. The texts are names of members.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum MemberRefusal {
+    UnknownCredential,
+    CallerRevoked,
+    TokenRevoked,
+    TokenUsedUp,
+    /// Also for a member that the admin may not see.
+    NotFound(String),
+    NameTaken(String),
+    /// A provider or an external CA asserts the name of another member.
+    NameConflict(String),
+    Revoked(String),
+    NotRevoked(String),
+    /// The existing member is not what an invitation describes.
+    Mismatch(String),
+    FixedRoles(String),
+    NotClusterAdmin,
+    /// Also for a namespace that does not exist.
+    NotNamespaceAdmin(Namespace),
+    TooManyTokens(String),
+    NamespaceFull(Namespace),
+}
+
+impl MemberChange {
+    pub(crate) fn encoded_size(&self) -> usize {
+        let mut bytes = Vec::new();
+        encode_into(self, &mut bytes);
+        bytes.len()
+    }
+
+    /// The namespaces that must exist. Those that the admin has no rights in are left to the table,
+    /// whose refusal does not depend on their existence.
+    pub(crate) fn granted_namespaces(&self) -> impl Iterator<Item = &Namespace> {
+        let names = match self {
+            MemberChange::Invite(Invitation { by, scope: NamespaceSet::Only(names), .. })
+            | MemberChange::SetRole {
+                by, role: Some(_), scope: NamespaceSet::Only(names), ..
+            } => Some(names.iter().filter(|name| by.administers(name))),
+            _ => None,
+        };
+        names.into_iter().flatten()
+    }
+}
+
+impl MemberRow {
+    fn new(id: MemberId, name: String, kind: MemberKind, created_at: WallTime) -> MemberRow {
+        MemberRow {
+            id,
+            name,
+            kind,
+            grants: Grants::default(),
+            creator: String::new(),
+            creator_id: None,
+            created_at,
+            is_revoked: false,
+            needed_until: LogTime::default(),
+        }
+    }
+
+    fn is_obsolete(&self, now: LogTime) -> bool {
+        !self.is_revoked
+            && match self.kind {
+                MemberKind::Fleet(_) => self.needed_until < now,
+                MemberKind::Sso(_) => self.needed_until + SSO_RETENTION < now,
+                MemberKind::User | MemberKind::External(_) => false,
+            }
+    }
+}
+
+impl NewToken {
+    fn row(self, member: MemberId, kind: TokenKind, creator: String, at: ChangeTime) -> TokenRow {
+        let NewToken { id, expires_at } = self;
+        let (keys, needed_until) = (BTreeSet::new(), at.now + expires_at.since(at.wall));
+        TokenRow { id, member, kind, creator, expires_at, keys, is_revoked: false, needed_until }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct ChangeTime {
+    now: LogTime,
+    wall: WallTime,
+}
+
+impl MemberTable {
+    pub fn apply(
+        &mut self,
+        change: MemberChange,
+        now: LogTime,
+        wall: WallTime,
+    ) -> Result<(), MemberRefusal> {
+        self.prune(now);
+        let at = ChangeTime { now, wall };
+        match change {
+            // Proposed again after a change of leader.
+            MemberChange::Invite(Invitation { token, .. }) | MemberChange::SignIn { token, .. }
+                if self.tokens.contains_key(&token.id) => {}
+            MemberChange::Invite(invitation) => self.invite(invitation, at)?,
+            MemberChange::Redeem { token, key } => {
+                let member = self.check_redemption(token, key)?.id;
+                self.token_mut(token).keys.insert(key);
+                self.keep_until(member, now + CERTIFICATE_LIFETIME);
+            }
+            MemberChange::Renew { member } => {
+                self.valid_member(member)?;
+                self.keep_until(member, now + CERTIFICATE_LIFETIME);
+            }
+            MemberChange::SignIn { new_id, name, subject, grants, token } => {
+                let creator = subject.issuer.clone();
+                let row = MemberRow::new(new_id, name, MemberKind::Sso(subject), wall);
+                self.sign_in(MemberRow { grants, creator, ..row }, token, at)?;
+            }
+            MemberChange::SignOut { token } => {
+                if self.token(token).is_some_and(|it| matches!(it.kind, TokenKind::Session(_))) {
+                    self.token_mut(token).is_revoked = true;
+                }
+            }
+            MemberChange::RegisterExternal { new_id, name, role } => {
+                if self.named(&name).is_none() {
+                    let grants = Grants::new(role, &role.default_scope());
+                    let row = MemberRow::new(new_id, name, MemberKind::External(role), wall);
+                    self.add_member(MemberRow { grants, ..row });
+                }
+            }
+            MemberChange::SetRole { by, member, role, scope } => {
+                self.set_role(&by, &member, role, &scope)?;
+            }
+            MemberChange::Revoke { by, target } => self.revoke(&by, &target)?,
+            MemberChange::RevokeWorker { by, worker } => {
+                by.check_scope(&NamespaceSet::All)?;
+                self.revoke_worker_certificate(worker, now);
+                let used = self.tokens.values_mut().filter(|it| it.keys.contains(&KeyId(worker.0)));
+                used.for_each(|token| Arc::make_mut(token).is_revoked = true);
+            }
+            MemberChange::Remove { by, member } => self.remove(&by, &member)?,
+        }
+        Ok(())
+    }
+
+    /// The member that a join token admits this key as.
+    pub fn check_redemption(
+        &self,
+        token: TokenId,
+        key: KeyId,
+    ) -> Result<&MemberRow, MemberRefusal> {
+        let (token, member) = self.valid_token(token)?;
+        let TokenKind::Join { max_uses } = token.kind else {
+            return Err(MemberRefusal::UnknownCredential);
+        };
+        if self.is_worker_revoked(WorkerId(key.0)) {
+            return Err(MemberRefusal::CallerRevoked);
+        }
+        if token.keys.len() >= max_uses as usize && !token.keys.contains(&key) {
+            return Err(MemberRefusal::TokenUsedUp);
+        }
+        Ok(member)
+    }
+
+    pub(crate) fn revoke_worker_certificate(&mut self, worker: WorkerId, now: LogTime) {
+        self.revoked_workers.insert(worker, now + CERTIFICATE_LIFETIME);
+        // The certificate of an external CA may be valid for longer.
+        if let Some(external) = self.named(&format!("{:032x}", worker.0)) {
+            self.member_mut(external.id).is_revoked = true;
+        }
+    }
+
+    fn prune(&mut self, now: LogTime) {
+        self.tokens.retain(|_, token| token.needed_until >= now);
+        self.members.retain(|_, member| !member.is_obsolete(now));
+        self.revoked_workers.retain(|_, until| *until >= now);
+    }
+
+    fn invite(&mut self, invitation: Invitation, at: ChangeTime) -> Result<(), MemberRefusal> {
+        let Invitation { by, new_id, name, role, scope, labels, reuse, token, max_uses } =
+            invitation;
+        // Even a dedicated worker is part of the cluster that all namespaces share.
+        by.check_scope(if role.is_for_machines() { &NamespaceSet::All } else { &scope })?;
+        let grants = Grants::new(role, &scope);
+        if !by.administers_cluster() {
+            grants.namespaces.keys().try_for_each(|namespace| self.check_capacity(namespace))?;
+        }
+        let kind = match role {
+            Role::Worker => MemberKind::Fleet(WorkerBounds { namespaces: scope, labels }),
+            _ => MemberKind::User,
+        };
+        let row = MemberRow::new(new_id, name, kind, at.wall);
+        let invited = MemberRow { grants, creator: by.name.clone(), creator_id: by.id, ..row };
+        let member = match self.named(&invited.name) {
+            None => self.add_member(invited),
+            Some(existing) if existing.is_revoked && by.sees(existing) => {
+                return Err(MemberRefusal::Revoked(invited.name));
+            }
+            Some(existing) if reuse => self.check_reuse(&by, existing, invited)?,
+            Some(_) => return Err(MemberRefusal::NameTaken(invited.name)),
+        };
+        let kind = max_uses.map_or(TokenKind::Api, |max_uses| TokenKind::Join { max_uses });
+        self.add_token(token.row(member, kind, by.name, at));
+        Ok(())
+    }
+
+    fn check_capacity(&self, namespace: &Namespace) -> Result<(), MemberRefusal> {
+        let holders = self.tokens().filter_map(|token| self.member(token.member));
+        let rows = self.members().chain(holders).filter(|it| it.kind == MemberKind::User);
+        let count = rows.filter(|it| it.grants.namespaces.contains_key(namespace)).count();
+        if count >= ROWS_PER_NAMESPACE_MAX {
+            return Err(MemberRefusal::NamespaceFull(namespace.clone()));
+        }
+        Ok(())
+    }
+
+    /// Whoever creates a token can act as its member. So the admin of a namespace gets further
+    /// tokens only for themselves, and for members whose first token they have seen anyway.
+    fn check_reuse(
+        &self,
+        by: &Administrator,
+        existing: &MemberRow,
+        invited: MemberRow,
+    ) -> Result<MemberId, MemberRefusal> {
+        let is_own = by.id.is_some_and(|id| id == existing.id || Some(id) == existing.creator_id);
+        if !(by.administers_cluster() || (is_own && by.manages(existing))) {
+            return Err(MemberRefusal::NotClusterAdmin);
+        }
+        let (has, wanted) = (&existing.grants, &invited.grants);
+        let is_match = existing.kind == invited.kind
+            && has.highest_role() == wanted.highest_role()
+            && has.cluster >= wanted.cluster
+            && wanted.namespaces.iter().all(|(name, role)| has.role_in(name) == Some(*role));
+        if !is_match {
+            return Err(MemberRefusal::Mismatch(invited.name));
+        }
+        if self.tokens_of(existing.id).count() >= TOKENS_PER_MEMBER_MAX {
+            return Err(MemberRefusal::TooManyTokens(invited.name));
+        }
+        Ok(existing.id)
+    }
+
+    /// A subject keeps its first name, so renaming an account does not escape a revocation.
+    fn sign_in(
+        &mut self,
+        account: MemberRow,
+        token: NewToken,
+        at: ChangeTime,
+    ) -> Result<(), MemberRefusal> {
+        let (grants, issuer) = (account.grants.clone(), account.creator.clone());
+        let known = self.members().find(|member| member.kind == account.kind).map(|it| it.id);
+        let member = match known {
+            Some(id) => self.valid_member(id)?.id,
+            None if self.named(&account.name).is_none() => self.add_member(account),
+            None => return Err(MemberRefusal::NameConflict(account.name)),
+        };
+        if self.tokens_of(member).count() >= TOKENS_PER_MEMBER_MAX
+            && let Some((_, oldest)) = self.tokens_of(member).map(|it| (it.expires_at, it.id)).min()
+        {
+            self.tokens.remove(&oldest);
+        }
+        self.member_mut(member).grants = grants.clone();
+        self.add_token(token.row(member, TokenKind::Session(grants), issuer, at));
+        Ok(())
+    }
+
+    fn set_role(
+        &mut self,
+        by: &Administrator,
+        member: &str,
+        role: Option<Role>,
+        scope: &NamespaceSet,
+    ) -> Result<(), MemberRefusal> {
+        by.check_scope(scope)?;
+        let member = self.visible(by, member)?;
+        match member.kind {
+            _ if member.is_revoked => Err(MemberRefusal::Revoked(member.name.clone())),
+            MemberKind::Fleet(_) | MemberKind::Sso(_) | MemberKind::External(Role::Worker) => {
+                Err(MemberRefusal::FixedRoles(member.name.clone()))
+            }
+            MemberKind::User | MemberKind::External(_) => {
+                self.member_mut(member.id).grants.set(role, scope);
+                Ok(())
+            }
+        }
+    }
+
+    fn revoke(&mut self, by: &Administrator, target: &str) -> Result<(), MemberRefusal> {
+        let token = TokenId::parse(target).and_then(|id| self.token(id));
+        match token.filter(|token| self.member(token.member).is_some_and(|it| by.manages(it))) {
+            Some(token) => self.token_mut(token.id).is_revoked = true,
+            None => self.member_mut(self.managed(by, target)?.id).is_revoked = true,
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, by: &Administrator, member: &str) -> Result<(), MemberRefusal> {
+        let member = self.managed(by, member)?;
+        // Otherwise the admin of a namespace could take over the name of any colleague.
+        if by.id.is_none() || by.id != member.creator_id {
+            by.check_scope(&NamespaceSet::All)?;
+        }
+        if !member.is_revoked {
+            return Err(MemberRefusal::NotRevoked(member.name.clone()));
+        }
+        let id = member.id;
+        self.members.remove(&id);
+        self.tokens.retain(|_, token| token.member != id);
+        Ok(())
+    }
+
+    fn visible(&self, by: &Administrator, text: &str) -> Result<&MemberRow, MemberRefusal> {
+        let member = self.find(text).filter(|member| by.sees(member));
+        member.ok_or_else(|| MemberRefusal::NotFound(text.to_owned()))
+    }
+
+    fn managed(&self, by: &Administrator, text: &str) -> Result<&MemberRow, MemberRefusal> {
+        let member = self.visible(by, text)?;
+        if by.manages(member) { Ok(member) } else { Err(MemberRefusal::NotClusterAdmin) }
+    }
+
+    fn tokens_of(&self, member: MemberId) -> impl Iterator<Item = &TokenRow> {
+        self.tokens().filter(move |token| token.member == member)
+    }
+
+    fn add_member(&mut self, member: MemberRow) -> MemberId {
+        let id = member.id;
+        self.members.insert(id, Arc::new(member));
+        id
+    }
+
+    fn add_token(&mut self, token: TokenRow) {
+        self.keep_until(token.member, token.needed_until);
+        self.tokens.insert(token.id, Arc::new(token));
+    }
+
+    fn keep_until(&mut self, member: MemberId, time: LogTime) {
+        let member = self.member_mut(member);
+        member.needed_until = member.needed_until.max(time);
+    }
+
+    fn member_mut(&mut self, id: MemberId) -> &mut MemberRow {
+        let Some(member) = self.members.get_mut(&id) else { unreachable!("no member {id}") };
+        Arc::make_mut(member)
+    }
+
+    fn token_mut(&mut self, id: TokenId) -> &mut TokenRow {
+        let Some(token) = self.tokens.get_mut(&id) else { unreachable!("no token {id}") };
+        Arc::make_mut(token)
+    }
+}

@@ -1,0 +1,180 @@
+//! The members of a cluster and their tokens.
+//!
+//! Tokens and certificates are signed, and name a row of this table. The row says whether they
+//! still count, and what they permit. So the table holds no secrets. Workers have no rows of their
+//! own, however many come and go: their certificates name a fleet.
+
+mod change;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+pub use change::{Invitation, MemberChange, MemberRefusal, NewToken};
+use dagmar_common::ids::WorkerId;
+use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
+use dagmar_common::namespace::{Namespace, NamespaceSet};
+use dagmar_common::time::{LogTime, Span, WallTime};
+
+pub const CERTIFICATE_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
+/// Unexpired tokens. A further session ends the oldest one; other tokens are refused.
+pub const TOKENS_PER_MEMBER_MAX: usize = 1_000;
+/// Beyond this many members and tokens in a namespace, only an admin of the cluster can add more.
+pub const ROWS_PER_NAMESPACE_MAX: usize = 5_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MemberTable {
+    members: BTreeMap<MemberId, Arc<MemberRow>>,
+    tokens: BTreeMap<TokenId, Arc<TokenRow>>,
+    /// Each is kept until its certificate has expired.
+    revoked_workers: BTreeMap<WorkerId, LogTime>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MemberRow {
+    pub id: MemberId,
+    /// Unique, ignoring case.
+    pub name: String,
+    pub kind: MemberKind,
+    /// Empty for workers. With single sign-on, those of the latest session.
+    pub grants: Grants,
+    pub creator: String,
+    creator_id: Option<MemberId>,
+    pub created_at: WallTime,
+    pub is_revoked: bool,
+    /// When its last credential expires. In log time, so that a wrong clock cannot delete it.
+    needed_until: LogTime,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum MemberKind {
+    /// A person or a program whom an admin has named.
+    User,
+    Fleet(WorkerBounds),
+    Sso(SsoSubject),
+    /// The holder of a certificate with this role from an external CA.
+    External(Role),
+}
+
+/// An account at an OpenID Connect provider.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SsoSubject {
+    pub issuer: String,
+    pub subject: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TokenRow {
+    pub id: TokenId,
+    pub member: MemberId,
+    pub kind: TokenKind,
+    pub creator: String,
+    pub expires_at: WallTime,
+    /// The keys that have joined with it.
+    pub keys: BTreeSet<KeyId>,
+    pub is_revoked: bool,
+    needed_until: LogTime,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum TokenKind {
+    Join {
+        max_uses: u32,
+    },
+    Api,
+    /// An API token from single sign-on. Two sessions of one subject can have different roles.
+    Session(Grants),
+}
+
+/// The hash of a public key. That of a worker's first key is the worker's id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct KeyId(pub u128);
+
+/// The authenticated caller who reads or changes the table.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Administrator {
+    /// None for the holder of the local token.
+    pub id: Option<MemberId>,
+    pub name: String,
+    pub grants: Grants,
+}
+
+impl MemberTable {
+    pub fn member(&self, id: MemberId) -> Option<&MemberRow> {
+        self.members.get(&id).map(Arc::as_ref)
+    }
+
+    pub fn token(&self, id: TokenId) -> Option<&TokenRow> {
+        self.tokens.get(&id).map(Arc::as_ref)
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = &MemberRow> {
+        self.members.values().map(Arc::as_ref)
+    }
+
+    pub fn tokens(&self) -> impl Iterator<Item = &TokenRow> {
+        self.tokens.values().map(Arc::as_ref)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&MemberRow> {
+        self.members().find(|member| member.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Finds a member by its name or id. A name never looks like an id.
+    pub fn find(&self, text: &str) -> Option<&MemberRow> {
+        MemberId::parse(text).map_or_else(|| self.named(text), |id| self.member(id))
+    }
+
+    /// A token with its member, unless one of them is revoked.
+    pub fn valid_token(&self, id: TokenId) -> Result<(&TokenRow, &MemberRow), MemberRefusal> {
+        let token = self.token(id).ok_or(MemberRefusal::UnknownCredential)?;
+        let member = self.valid_member(token.member)?;
+        if token.is_revoked { Err(MemberRefusal::TokenRevoked) } else { Ok((token, member)) }
+    }
+
+    pub fn valid_member(&self, id: MemberId) -> Result<&MemberRow, MemberRefusal> {
+        let member = self.member(id).ok_or(MemberRefusal::UnknownCredential)?;
+        if member.is_revoked { Err(MemberRefusal::CallerRevoked) } else { Ok(member) }
+    }
+
+    pub fn is_worker_revoked(&self, worker: WorkerId) -> bool {
+        self.revoked_workers.contains_key(&worker)
+    }
+}
+
+impl Administrator {
+    pub fn administers_cluster(&self) -> bool {
+        self.grants.cluster == Some(Role::Admin)
+    }
+
+    pub fn administers(&self, namespace: &Namespace) -> bool {
+        self.grants.role_in(namespace) == Some(Role::Admin)
+    }
+
+    pub fn sees(&self, member: &MemberRow) -> bool {
+        self.administers_cluster() || member.grants.namespaces.keys().any(|it| self.administers(it))
+    }
+
+    /// Whether the member's credentials reach nothing beyond this admin's namespaces. The roles of
+    /// other kinds of members are not all in the table.
+    pub fn manages(&self, member: &MemberRow) -> bool {
+        let Grants { cluster, namespaces } = &member.grants;
+        let is_confined = cluster.is_none() && namespaces.keys().all(|it| self.administers(it));
+        self.administers_cluster()
+            || (member.kind == MemberKind::User && self.sees(member) && is_confined)
+    }
+
+    fn check_scope(&self, scope: &NamespaceSet) -> Result<(), MemberRefusal> {
+        match scope {
+            NamespaceSet::All if self.administers_cluster() => Ok(()),
+            NamespaceSet::All => Err(MemberRefusal::NotClusterAdmin),
+            NamespaceSet::Only(names) => match names.iter().find(|it| !self.administers(it)) {
+                Some(other) => Err(MemberRefusal::NotNamespaceAdmin(other.clone())),
+                None => Ok(()),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

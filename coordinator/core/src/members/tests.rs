@@ -1,0 +1,192 @@
+//! Who may change members and tokens, and what the table forgets.
+#![allow(clippy::unwrap_used)]
+
+use super::MemberRefusal::*;
+use super::*;
+
+const HOUR: Span = Span::from_secs(3_600);
+
+#[derive(Default)]
+struct Fixture {
+    table: MemberTable,
+    now: LogTime,
+    wall: WallTime,
+    last_id: u64,
+}
+
+fn scope(names: &str) -> NamespaceSet {
+    NamespaceSet::named_or_all(names.split_whitespace().map(|name| name.parse().unwrap()))
+}
+
+/// The admin of these namespaces, or else of the cluster.
+fn admin(names: &str) -> Administrator {
+    let id = (!names.is_empty()).then_some(MemberId(u64::MAX));
+    Administrator { id, name: "admin".into(), grants: Grants::new(Role::Admin, &scope(names)) }
+}
+
+impl Fixture {
+    fn apply(&mut self, change: MemberChange) -> Result<(), MemberRefusal> {
+        self.table.apply(change, self.now, self.wall)
+    }
+
+    fn ids(&mut self) -> (MemberId, NewToken) {
+        self.last_id += 2;
+        let token = NewToken { id: TokenId(self.last_id + 1), expires_at: self.wall.plus(HOUR) };
+        (MemberId(self.last_id), token)
+    }
+
+    /// Creates a token for two uses from `ROLE NAME [NAMESPACE…]`. `+NAME` reuses the member.
+    fn invite(&mut self, by: &str, line: &str) -> Result<TokenId, MemberRefusal> {
+        let (mut words, (new_id, token)) = (line.splitn(3, ' '), self.ids());
+        let (role, name) = (words.next().and_then(Role::parse).unwrap(), words.next().unwrap());
+        let invitation = MemberChange::Invite(Invitation {
+            by: admin(by),
+            new_id,
+            name: name.trim_start_matches('+').into(),
+            role,
+            scope: scope(words.next().unwrap_or_default()),
+            labels: None,
+            reuse: name.starts_with('+'),
+            token,
+            max_uses: Some(2),
+        });
+        self.apply(invitation.clone())?;
+        assert_eq!(self.apply(invitation), Ok(()), "a proposal may be repeated");
+        Ok(token.id)
+    }
+
+    fn redeem(&mut self, token: TokenId, key: u128) -> Result<(), MemberRefusal> {
+        self.apply(MemberChange::Redeem { token, key: KeyId(key) })
+    }
+
+    fn revoke(&mut self, by: &str, target: &str) -> Result<(), MemberRefusal> {
+        self.apply(MemberChange::Revoke { by: admin(by), target: target.into() })
+    }
+
+    fn remove(&mut self, by: &str, member: &str) -> Result<(), MemberRefusal> {
+        self.apply(MemberChange::Remove { by: admin(by), member: member.into() })
+    }
+
+    fn promote(&mut self, by: &str, member: &str, names: &str) -> Result<(), MemberRefusal> {
+        let (member, role) = (member.into(), Some(Role::Operator));
+        self.apply(MemberChange::SetRole { by: admin(by), member, role, scope: scope(names) })
+    }
+
+    fn sign_in(&mut self, subject: &str, name: &str) -> Result<TokenId, MemberRefusal> {
+        let ((new_id, token), grants) = (self.ids(), Grants::new(Role::Viewer, &scope("ml")));
+        let subject = SsoSubject { issuer: "https://idp".into(), subject: subject.into() };
+        let change = MemberChange::SignIn { new_id, name: name.into(), subject, grants, token };
+        self.apply(change).map(|()| token.id)
+    }
+
+    fn names_after(&mut self, time: Span) -> Vec<&str> {
+        self.now = self.now + time;
+        self.apply(MemberChange::SignOut { token: TokenId(0) }).unwrap();
+        self.table.members().map(|member| &*member.name).collect()
+    }
+}
+
+#[test]
+fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
+    let mut it = Fixture::default();
+    it.invite("", "submitter anna ml").unwrap();
+    assert_eq!(it.invite("", "submitter Anna ml"), Err(NameTaken("Anna".into())));
+    for other in ["viewer +anna ml", "submitter +anna etl", "submitter +anna", "worker +anna ml"] {
+        assert_eq!(it.invite("", other), Err(Mismatch("anna".into())), "{other}");
+    }
+    it.invite("", "submitter +anna ml").unwrap();
+    assert_eq!((it.table.members().count(), it.table.tokens().count()), (1, 2));
+}
+
+#[test]
+fn a_token_admits_a_limited_number_of_keys() {
+    let mut it = Fixture::default();
+    let token = it.invite("", "worker fleet").unwrap();
+    let results = [1, 2, 3, 1].map(|key| it.redeem(token, key));
+    assert_eq!(results, [Ok(()), Ok(()), Err(TokenUsedUp), Ok(())]);
+}
+
+#[test]
+fn the_credentials_of_a_revoked_member_never_return() {
+    let mut it = Fixture::default();
+    let token = it.invite("", "admin anna").unwrap();
+    let member = it.table.named("anna").unwrap().id;
+    assert_eq!(it.remove("", "anna"), Err(NotRevoked("anna".into())));
+    it.revoke("", &member.to_string()).unwrap();
+    assert_eq!(it.redeem(token, 1), Err(CallerRevoked));
+    assert_eq!(it.invite("", "admin +anna"), Err(Revoked("anna".into())));
+    it.remove("", "anna").unwrap();
+    it.invite("", "admin anna").unwrap();
+    assert_eq!(it.redeem(token, 1), Err(UnknownCredential));
+    assert_eq!(it.apply(MemberChange::Renew { member }), Err(UnknownCredential));
+}
+
+#[test]
+fn a_revoked_worker_cannot_return_with_a_new_key() {
+    let mut it = Fixture::default();
+    let [used, other] = [(); 2].map(|()| it.invite("", "worker +fleet").unwrap());
+    it.redeem(used, 1).unwrap();
+    let revoke = |by| MemberChange::RevokeWorker { by: admin(by), worker: WorkerId(1) };
+    assert_eq!(it.apply(revoke("ml")), Err(NotClusterAdmin));
+    it.apply(revoke("")).unwrap();
+    assert_eq!(it.redeem(used, 2), Err(TokenRevoked));
+    assert_eq!([1, 2].map(|key| it.redeem(other, key)), [Err(CallerRevoked), Ok(())]);
+}
+
+#[test]
+fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
+    let mut it = Fixture::default();
+    let token = it.invite("", "viewer stranger etl").unwrap().to_string();
+    it.invite("", "viewer colleague ml").unwrap();
+    for line in ["viewer own ml", "viewer +own ml", "operator shared ml"] {
+        it.invite("ml", line).unwrap();
+    }
+    it.promote("", "shared", "etl").unwrap();
+    let before = it.table.clone();
+    for line in ["viewer x", "worker x ml", "viewer +colleague ml", "operator +shared ml"] {
+        assert_eq!(it.invite("ml", line), Err(NotClusterAdmin), "{line}");
+    }
+    let foreign = NotNamespaceAdmin("etl".parse().unwrap());
+    assert_eq!(it.invite("ml", "viewer x ml etl"), Err(foreign.clone()));
+    assert_eq!(it.promote("ml", "own", "etl"), Err(foreign));
+    assert_eq!(it.promote("ml", "own", ""), Err(NotClusterAdmin));
+    assert_eq!(it.revoke("ml", "shared"), Err(NotClusterAdmin));
+    for hidden in ["stranger", "nobody", &token] {
+        assert_eq!(it.revoke("ml", hidden), Err(NotFound(hidden.into())));
+        assert_eq!(it.promote("ml", hidden, "ml"), Err(NotFound(hidden.into())));
+    }
+    assert_eq!(it.table, before);
+    it.promote("ml", "colleague", "ml").unwrap();
+    it.revoke("ml", "colleague").unwrap();
+    assert_eq!(it.remove("ml", "colleague"), Err(NotClusterAdmin));
+}
+
+#[test]
+fn single_sign_on_neither_takes_over_a_name_nor_escapes_a_revocation() {
+    let mut it = Fixture::default();
+    it.invite("", "admin anna").unwrap();
+    let [first, second] = [(); 2].map(|()| it.sign_in("1", "bob").unwrap());
+    for name in ["anna", "bob"] {
+        assert_eq!(it.sign_in("2", name), Err(NameConflict(name.into())));
+    }
+    it.apply(MemberChange::SignOut { token: first }).unwrap();
+    assert_eq!([first, second].map(|id| it.table.valid_token(id).is_ok()), [false, true]);
+    it.revoke("", "bob").unwrap();
+    it.now = it.now + CERTIFICATE_LIFETIME;
+    assert_eq!(it.sign_in("1", "robert"), Err(CallerRevoked));
+}
+
+#[test]
+fn rows_are_forgotten_once_no_credential_needs_them() {
+    let mut it = Fixture::default();
+    let [.., used] = ["admin anna", "worker idle", "worker busy"].map(|line| it.invite("", line));
+    it.redeem(used.unwrap(), 1).unwrap();
+    it.sign_in("1", "bob").unwrap();
+    it.wall = WallTime(i64::MAX);
+    assert_eq!(it.names_after(HOUR), ["anna", "idle", "busy", "bob"], "the clock is wrong");
+    assert_eq!(it.names_after(HOUR), ["anna", "busy", "bob"]);
+    assert_eq!(it.table.tokens().count(), 0);
+    it.apply(MemberChange::Renew { member: it.table.named("busy").unwrap().id }).unwrap();
+    assert_eq!(it.names_after(CERTIFICATE_LIFETIME), ["anna", "busy"]);
+    assert_eq!(it.names_after(HOUR), ["anna"]);
+}

@@ -1,0 +1,65 @@
+//! What a caller has proved, before the replicated state says what that is worth.
+
+use std::fmt;
+
+use dagmar_common::member::{MemberName, Role, TokenId};
+use dagmar_common::time::WallTime;
+
+/// Its signature is verified, but it may be expired or revoked. The text form contains no secret,
+/// and is trusted only from another coordinator and inside a signed URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Credential {
+    None,
+    LocalToken,
+    /// A signed URL that the holder of the local token has created.
+    LocalUrl,
+    Certificate {
+        holder: MemberName,
+        expires_at: WallTime,
+    },
+    ApiToken {
+        id: TokenId,
+        expires_at: WallTime,
+    },
+}
+
+impl Credential {
+    /// Text that is not a credential proves nothing.
+    pub fn parse(text: &str) -> Credential {
+        let time = |text: &str| text.parse().ok().map(WallTime);
+        let parsed = match text.split(' ').collect::<Vec<_>>()[..] {
+            ["local"] => Some(Credential::LocalToken),
+            ["local-url"] => Some(Credential::LocalUrl),
+            ["certificate", holder, until] => (MemberName::parse(holder).zip(time(until)))
+                .map(|(holder, expires_at)| Credential::Certificate { holder, expires_at }),
+            ["token", id, until] => (TokenId::parse(id).zip(time(until)))
+                .map(|(id, expires_at)| Credential::ApiToken { id, expires_at }),
+            _ => None,
+        };
+        parsed.unwrap_or(Credential::None)
+    }
+
+    /// Whether its validity depends on the replicated state. That of coordinators must not: they
+    /// need each other to get that state.
+    pub fn is_revocable(&self) -> bool {
+        match self {
+            Credential::None | Credential::LocalToken | Credential::LocalUrl => false,
+            Credential::Certificate { holder, .. } => holder.role != Role::Peer,
+            Credential::ApiToken { .. } => true,
+        }
+    }
+}
+
+impl fmt::Display for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Credential::None => f.write_str("nobody"),
+            Credential::LocalToken => f.write_str("local"),
+            Credential::LocalUrl => f.write_str("local-url"),
+            Credential::Certificate { holder, expires_at } => {
+                write!(f, "certificate {holder} {}", expires_at.0)
+            }
+            Credential::ApiToken { id, expires_at } => write!(f, "token {id} {}", expires_at.0),
+        }
+    }
+}

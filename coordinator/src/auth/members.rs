@@ -1,0 +1,257 @@
+//! Issues credentials, and records them in the replicated table of members.
+
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::members::{
+    Invitation, MemberChange, MemberKind, MemberRefusal, NewToken, ROWS_PER_NAMESPACE_MAX,
+    SsoSubject, TOKENS_PER_MEMBER_MAX,
+};
+use dagmar_daemon::clock;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Instant, timeout};
+
+use super::authority::{CertificateAuthority, check_client_name, key_id};
+use super::caller::{Caller, Identity};
+use super::credential::Credential;
+use super::random_id;
+use super::view::AccessView;
+use crate::grpc::forward::LEADER_TIMEOUT;
+use crate::live_runs::propose_durably;
+use crate::raft::handle::{Consistency, DriverHandle, DriverInput, Proposal, StateRead};
+
+/// The methods that change something block, and work only on the leader.
+pub struct Members {
+    pub authority: Arc<CertificateAuthority>,
+    driver: DriverHandle,
+    is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The view has every change that was acknowledged before this time.
+    current_at: watch::Sender<Option<Instant>>,
+    catch_up_wanted: Notify,
+}
+
+pub struct IssuedToken {
+    pub id: TokenId,
+    /// The secret.
+    pub text: String,
+    pub expires_at: WallTime,
+    pub member: String,
+}
+
+impl Members {
+    pub fn start(
+        authority: Arc<CertificateAuthority>,
+        driver: DriverHandle,
+        is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+        runtime: &tokio::runtime::Handle,
+    ) -> Arc<Members> {
+        let (current_at, catch_up_wanted) = (watch::Sender::new(None), Notify::new());
+        let members =
+            Arc::new(Members { authority, driver, is_leader, current_at, catch_up_wanted });
+        runtime.spawn(members.clone().serve_catch_ups());
+        members
+    }
+
+    /// What this coordinator has applied, which may lag behind the leader.
+    pub fn view(&self) -> Arc<AccessView> {
+        self.driver.access().get()
+    }
+
+    /// Whether the view has been current at some time since this process started.
+    pub fn has_caught_up(&self) -> bool {
+        self.current_at.borrow().is_some()
+    }
+
+    /// Waits until the view has every change that has been acknowledged.
+    pub async fn catch_up(&self) -> Result<(), Error> {
+        let (asked_at, mut current_at) = (Some(Instant::now()), self.current_at.subscribe());
+        self.catch_up_wanted.notify_one();
+        let waited = timeout(LEADER_TIMEOUT, current_at.wait_for(|at| *at >= asked_at)).await;
+        waited.map(drop).map_err(|_| {
+            Error::new(Code::Unreachable, "the cluster has no leader yet")
+                .with_help("try again in a moment")
+        })
+    }
+
+    /// One linearizable read at a time serves all who wait, so refused calls cannot flood the leader.
+    async fn serve_catch_ups(self: Arc<Self>) {
+        loop {
+            let (started_at, (sender, done)) = (Instant::now(), oneshot::channel());
+            let read: StateRead = Box::new(move |_, _| sender.send(()).unwrap_or_default());
+            if self.driver.send(DriverInput::Read(read, Consistency::Linearizable)).is_err() {
+                return;
+            }
+            if done.await.is_ok() {
+                self.current_at.send_replace(Some(started_at));
+                self.catch_up_wanted.notified().await;
+            }
+        }
+    }
+
+    pub fn change(&self, change: MemberChange) -> Result<(), Error> {
+        propose_durably(&self.driver, &Command::Member(Box::new(change)))
+    }
+
+    pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
+        check_client_name(&invitation.name)?;
+        let Invitation { role, token, max_uses, .. } = invitation;
+        self.change(MemberChange::Invite(invitation))?;
+        let text = match max_uses {
+            Some(_) => self.authority.issue_join_token(role, token),
+            None => self.authority.tokens.issue_api_token(role, token),
+        };
+        self.issued(token, text)
+    }
+
+    /// Starts a session for an account that its provider has authenticated. The first session
+    /// creates a member with this name, unless another member has it.
+    pub fn sign_in(
+        &self,
+        subject: SsoSubject,
+        name: &str,
+        grants: Grants,
+        lifetime: Span,
+    ) -> Result<IssuedToken, Error> {
+        check_client_name(name)?;
+        let role = grants.highest_role().filter(|role| !role.is_for_machines());
+        let role =
+            role.ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
+        let (new_id, token) = (MemberId(random_id()?), new_token(lifetime)?);
+        self.change(MemberChange::SignIn {
+            new_id,
+            name: name.to_owned(),
+            subject,
+            grants,
+            token,
+        })?;
+        self.issued(token, self.authority.tokens.issue_api_token(role, token))
+    }
+
+    /// Ends the caller's session, if it has one.
+    pub fn sign_out(&self, caller: &Caller) -> Result<(), Error> {
+        match caller.credential() {
+            Credential::ApiToken { id, .. } => self.change(MemberChange::SignOut { token: *id }),
+            _ => Ok(()),
+        }
+    }
+
+    fn issued(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
+        let NewToken { id, expires_at } = token;
+        let member = self.view().members.valid_token(id).map_err(refusal_error)?.1.name.clone();
+        Ok(IssuedToken { id, text, expires_at, member })
+    }
+
+    /// Exchanges a join token for a certificate in PEM. Also returns the member's name.
+    pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<(String, String), Error> {
+        let token = self.authority.tokens.verify_join_token(token, clock::wall())?;
+        let key = key_id(signing_request)?;
+        // The caller is anonymous, so a token that no longer works must not cost a write.
+        let table = self.driver.read(|state| state.members().clone())?;
+        let member = table.check_redemption(token, key).map_err(refusal_error)?;
+        self.change(MemberChange::Redeem { token, key })?;
+        let (role, name) = match member.kind {
+            MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),
+            _ => (member.grants.highest_role().unwrap_or(Role::Viewer), member.name.clone()),
+        };
+        let cluster = self.authority.cluster().to_owned();
+        let holder = MemberName { cluster, role, name, id: Some(member.id) };
+        Ok((self.authority.sign(signing_request, &holder, clock::wall())?, member.name.clone()))
+    }
+
+    /// Refuses other credentials than a member's certificate, which the new one would outlive.
+    pub fn renew(&self, caller: &Caller, signing_request: &[u8]) -> Result<String, Error> {
+        let Credential::Certificate { holder: holder @ MemberName { id: Some(id), .. }, .. } =
+            caller.credential()
+        else {
+            let message = "only a certificate that this cluster has issued can be renewed";
+            return Err(Error::new(Code::Usage, message));
+        };
+        let certificate = self.authority.sign(signing_request, holder, clock::wall())?;
+        self.change(MemberChange::Renew { member: *id }).map(|()| certificate)
+    }
+
+    /// Gives the holder of an external CA's certificate a row, which reserves its name and lets
+    /// admins list it. Does not block: if this fails, the holder's next call tries again.
+    pub(super) fn register_if_external(&self, identity: &Identity) {
+        if identity.id.is_none()
+            && identity.credential.is_revocable()
+            && (self.is_leader)()
+            && let Ok(new_id) = random_id().map(MemberId)
+        {
+            let (name, role) = (identity.name.clone(), identity.role);
+            let command =
+                Command::Member(Box::new(MemberChange::RegisterExternal { new_id, name, role }));
+            let _ =
+                self.driver.send(DriverInput::Propose(vec![Proposal { command, reply_to: None }]));
+        }
+    }
+}
+
+pub(crate) fn new_token(lifetime: Span) -> Result<NewToken, Error> {
+    Ok(NewToken { id: TokenId(random_id()?), expires_at: clock::wall().plus(lifetime) })
+}
+
+pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
+    let invalid = |message: &str| {
+        Error::new(Code::Forbidden, message)
+            .with_help("ask an admin for a new token: dagmar token create ROLE")
+    };
+    let usage = |message: String| Error::new(Code::Usage, message);
+    match refusal {
+        MemberRefusal::UnknownCredential => invalid(
+            "this cluster no longer knows your credentials",
+        )
+        .with_detail("their member was removed, or the cluster was restored from an older backup"),
+        MemberRefusal::CallerRevoked => invalid("you were removed from this cluster"),
+        MemberRefusal::TokenRevoked => invalid("the token was revoked"),
+        MemberRefusal::TokenUsedUp => invalid("the token has already been used"),
+        MemberRefusal::NotFound(name) => {
+            Error::new(Code::NotFound, format!("member or token {} not found", sanitize(&name)))
+                .with_help("dagmar member ls")
+                .with_help("dagmar token ls")
+        }
+        MemberRefusal::NameTaken(name) => usage(format!("a member named {name} already exists"))
+            .with_help("choose another name, or pass --reuse to give that member another token"),
+        MemberRefusal::NameConflict(name) => {
+            Error::new(Code::Forbidden, format!("the name {name} belongs to another member"))
+                .with_help(format!(
+                    "dagmar token revoke {name} && dagmar member rm {name}    as an admin, frees it"
+                ))
+        }
+        MemberRefusal::Revoked(name) => usage(format!("{name} is revoked"))
+            .with_help(format!("dagmar member rm {name}    frees the name for a new member")),
+        MemberRefusal::NotRevoked(name) => usage(format!("{name} still has access"))
+            .with_help(format!("dagmar token revoke {name}    revokes it first")),
+        MemberRefusal::Mismatch(name) => {
+            usage(format!("{name} has other roles or labels than this token"))
+                .with_detail(
+                    "a further token must state the member's highest role, and where it applies",
+                )
+                .with_help("dagmar member ls")
+        }
+        MemberRefusal::FixedRoles(name) => usage(format!("the roles of {name} cannot be changed"))
+            .with_help(
+                "for single sign-on, change the user's groups; for workers, create a new token",
+            ),
+        MemberRefusal::NotClusterAdmin => {
+            Error::new(Code::Forbidden, "this requires the role admin in the whole cluster")
+                .with_help("pass --namespace to grant a role in a namespace that you administer")
+                .with_help("dagmar member unset NAME --namespace NAMESPACE    removes a role there")
+        }
+        MemberRefusal::NotNamespaceAdmin(namespace) => {
+            let message = format!("namespace {namespace} does not exist, or you are not its admin");
+            Error::new(Code::Forbidden, message).with_help("dagmar namespace ls")
+        }
+        MemberRefusal::TooManyTokens(name) => {
+            usage(format!("{name} has reached the limit of {TOKENS_PER_MEMBER_MAX} tokens"))
+                .with_help("wait until some expire, and give new ones a shorter lifetime")
+        }
+        MemberRefusal::NamespaceFull(namespace) => usage(format!(
+            "{namespace} has reached the limit of {ROWS_PER_NAMESPACE_MAX} members and tokens"
+        ))
+        .with_help("dagmar member rm NAME    removes a revoked member"),
+    }
+}

@@ -1,0 +1,40 @@
+//! Who may call each method: the option `rule` of the `.proto` files, as a table.
+
+use dagmar_common::member::Role;
+
+pub use crate::v1::rule::Scope;
+
+/// A method with its [`Rule`](crate::v1::Rule), which describes the fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MethodRule {
+    /// Such as `/dagmar.v1.RunService/ListRuns`.
+    pub path: &'static str,
+    pub scope: Scope,
+    pub role: Option<Role>,
+    pub workers: bool,
+    pub peers: bool,
+    pub leader_only: bool,
+    pub audited: bool,
+    pub may_idle: bool,
+    /// Whether the request or the response is a stream.
+    pub is_stream: bool,
+}
+
+/// All methods, sorted by path.
+pub static METHODS: &[MethodRule] = include!(concat!(env!("OUT_DIR"), "/rules.rs"));
+
+impl MethodRule {
+    pub fn find(path: &str) -> Option<&'static MethodRule> {
+        METHODS.binary_search_by_key(&path, |rule| rule.path).ok().map(|index| &METHODS[index])
+    }
+
+    /// Whether a caller that has this role in the rule's scope may call.
+    pub fn allows(&self, role: Role) -> bool {
+        match role {
+            _ if self.scope == Scope::Public => true,
+            Role::Worker => self.workers,
+            Role::Peer => self.peers,
+            _ => self.role.is_some_and(|required| role >= required),
+        }
+    }
+}
