@@ -191,7 +191,7 @@ impl EmbeddedCluster {
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
                 let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
-                Stages::isolated(&settings.directory, remote, None, storage, wake.clone())?
+                Stages::isolated(&settings.directory, remote, storage, wake.clone())?
             }
         };
         let blobs = stages.blob_source();
@@ -200,7 +200,7 @@ impl EmbeddedCluster {
             io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
             _ => cannot_start("start the supervisor process", &error),
         })?;
-        let segments = driver.runner().logs().clone();
+        let segments = driver.logs().clone();
         let held = driver.held_fences();
         let (sender, notices) = unbounded();
         let alerts = LocalAlerts::new(sender.clone());

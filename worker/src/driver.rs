@@ -1,36 +1,33 @@
 //! The worker driver: feeds events to the agent and carries out its outputs.
+//!
+//! Trials run in their [`Tenant`]. The driver has what tenants share: the agent, the logs, and the
+//! resources of the host.
 
-use std::collections::BTreeMap;
+mod tenant;
+
+use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{GPUS, Task, amount_of};
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    FromWorker, HeldFence, LeaseState, Outcome, Sequenced, StartTrial, ToWorker,
+    FromWorker, HeldFence, LeaseState, Sequenced, StartTrial, TenantId, ToWorker,
 };
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Now};
-use dagmar_supervisor::protocol::ExitCause;
-use dagmar_worker_core::{
-    Agent, AgentInput, AgentOutput, RecoveredLease, RecoveredState, StopCause, WorkerIdentity,
-};
-use rustix::io::Errno;
+use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
+use tenant::{Host, Tenant};
+pub use tenant::TenantParts;
 
+use crate::task::homes::HOME_IDLE_TIME;
 use crate::eviction::Eviction;
-use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
-use crate::executor::residents::{Assignment, Residents};
-use crate::executor::{TrialReport, spawn_failure_outcome};
-use crate::stages::{
-    ExecutorLink, StagedTrial, Stages, ended_trial, error_text, is_staging_failure,
-};
-use crate::trial_records::{OpenTrial, RecordedTrial};
-
-/// The delay before restarting a supervisor that exited during startup.
-const RESTART_DELAY: Duration = Duration::from_millis(250);
-const NO_SUPERVISOR: &str =
-    "the supervisor process exits on startup; check the process limit (`ulimit -u`)";
+use crate::executor::disk_use::{DiskCulprit, TrialFiles};
+use crate::executor::process::ExecutorConfig;
+use crate::logs::segments::LogStore;
+use crate::run_as::StepRights;
+use crate::stages::{Stages, ended_trial, error_text};
 
 /// An output of the driver, for the owner of its streams.
 #[derive(Debug)]
@@ -54,91 +51,117 @@ pub enum DriverOutput {
     SupervisorLost,
 }
 
+/// Prepares this host for the confined steps of a namespace.
+pub trait TenantSource: Send {
+    fn prepare(&self, namespace: &Namespace) -> Result<TenantParts, Error>;
+
+    /// The size of the caches of all tenants together.
+    fn cache_bytes_max(&self) -> u64;
+}
+
 /// One worker on this machine, independent of its transport.
 pub struct WorkerDriver {
     agent: Agent,
-    cpu_millis: u32,
-    config: ExecutorConfig,
-    runner: TrialRunner,
-    /// Reports from the supervisor's listener; `wake` announces each.
-    reports: Receiver<Vec<TrialReport>>,
-    report_sender: ReportSender,
+    host: Host,
+    tenants: BTreeMap<TenantId, Tenant>,
+    /// None for a local run.
+    source: Option<Box<dyn TenantSource>>,
+    /// The tenant of each trial that the agent has dispatched, until the leader has answered it.
+    owners: HashMap<Fence, TenantId>,
+    /// The dispatched trials that hold resources besides CPUs.
+    holders: HashMap<Fence, Arc<Task>>,
+    /// For supervisors that start later.
+    exclusive_deadline: Option<BootTime>,
     inputs: Vec<AgentInput>,
     outputs: Vec<AgentOutput>,
-    requests: ExecutorRequests,
     host_fault: Option<String>,
     /// Trials of an earlier process that crashed.
     crashed: BTreeMap<Fence, LeaseState>,
-    stages: Stages,
     eviction: Option<Arc<Eviction>>,
 }
 
-/// The channel from the listener thread to the driver.
-#[derive(Clone)]
-struct ReportSender {
-    reports: Sender<Vec<TrialReport>>,
-    wake: Arc<dyn Fn() + Send + Sync>,
-}
-
-/// The requests of one tick to the executor, in batches.
-#[derive(Default)]
-struct ExecutorRequests {
-    starts: Vec<StartTrial>,
-    cancels: Vec<Fence>,
-    kills: Vec<Fence>,
-}
-
 impl WorkerDriver {
-    /// Starts a worker. `wake` is called from any thread when a tick is due.
-    /// Adopts what an earlier daemon left running.
+    /// Starts a worker whose unconfined trials have the [`StepRights`] of this thread. `wake` is
+    /// called from any thread when a tick is due. Adopts what an earlier daemon left running.
     pub fn start(
         identity: WorkerIdentity,
-        mut config: ExecutorConfig,
+        config: ExecutorConfig,
         stages: Stages,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
-        config.secret_caches = stages.secret_caches();
-        config.read_large_value = stages.large_value_reader();
-        config.attempts = Some(stages.attempts());
-        let residents = Residents::new(identity.cpu_millis, identity.resources.clone());
-        config.residents = Arc::new(Mutex::new(residents));
-        stages.set_environment(config.secret_variables());
-        let (sender, reports) = unbounded();
-        let report_sender = ReportSender { reports: sender, wake: Arc::new(wake) };
-        let cpu_millis = identity.cpu_millis;
-        let listener = report_sender.clone().listener();
-        let mut runner = TrialRunner::adopt_or_start(&config, cpu_millis, &stages, listener)?;
-        stages.link_executor(ExecutorLink {
-            inherited: config.inherited_variables(),
-            logs: Some(runner.logs().clone()),
-            has_terminal: config.terminal.is_some(),
-            shared_python: config.shared_python.clone(),
-        });
-        let mut agent = Agent::new(identity);
-        let (leftovers, adopted) = (runner.take_leftovers(), runner.take_adopted());
-        let crashed = if runner.follows_crash() {
-            leftovers.iter().filter_map(state_at_crash).collect()
-        } else {
-            BTreeMap::new()
+        let host = Host {
+            cpu_millis: identity.cpu_millis,
+            resources: identity.resources.clone(),
+            logs: Arc::new(LogStore::open(&config.root.join("logs"))?),
+            wake: Arc::new(wake),
         };
-        agent.restore(leftovers.into_iter().map(|(fence, trial)| {
-            let adopted = adopted.get(&fence).copied();
-            recovered_lease(fence, trial, adopted)
-        }));
-        Ok(WorkerDriver {
-            cpu_millis,
-            agent,
-            config,
-            runner,
-            reports,
-            report_sender,
+        let mut driver = WorkerDriver {
+            agent: Agent::new(identity),
+            host,
+            tenants: BTreeMap::new(),
+            source: None,
+            owners: HashMap::new(),
+            holders: HashMap::new(),
+            exclusive_deadline: None,
             inputs: Vec::new(),
             outputs: Vec::new(),
-            requests: ExecutorRequests::default(),
             host_fault: None,
-            crashed,
-            stages,
+            crashed: BTreeMap::new(),
             eviction: None,
+        };
+        let parts = TenantParts { rights: StepRights::current(), config, stages, broker: None };
+        driver.add_tenant(TenantId::Unconfined, parts)?;
+        Ok(driver)
+    }
+
+    /// Lets this worker run confined trials, and adopts those in the `existing` namespaces. Call
+    /// it before the first stream is connected.
+    pub fn serve_namespaces(
+        &mut self,
+        source: Box<dyn TenantSource>,
+        existing: Vec<Namespace>,
+    ) -> Result<(), Error> {
+        self.source = Some(source);
+        existing.into_iter().try_for_each(|it| self.ensure_tenant(&TenantId::Confined(it)))
+    }
+
+    fn ensure_tenant(&mut self, id: &TenantId) -> Result<(), Error> {
+        let to_error = |error: io::Error| {
+            let namespace = id.namespace();
+            Error::new(Code::Internal, format!("cannot start processes for `{namespace}`: {error}"))
+        };
+        if !self.tenants.contains_key(id) {
+            let no_source = || Error::new(Code::Usage, "a local run has no namespaces");
+            let parts = self.source.as_ref().ok_or_else(no_source)?.prepare(&id.namespace())?;
+            self.add_tenant(id.clone(), parts).map_err(to_error)?;
+        }
+        self.divide_caches(id.is_confined()).map_err(to_error)
+    }
+
+    fn add_tenant(&mut self, id: TenantId, parts: TenantParts) -> io::Result<()> {
+        let mut tenant = Tenant::start(parts, self.host.clone())?;
+        let leases = tenant.enter_mut().recover(&id, &mut self.crashed);
+        for fence in leases.iter().map(|lease| lease.fence) {
+            self.owners.insert(fence, id.clone());
+            self.holders.extend(tenant.enter().runner.running_task(fence).map(|it| (fence, it)));
+        }
+        self.agent.restore(leases);
+        if let Some(at) = self.exclusive_deadline {
+            tenant.enter().runner.set_deadline(at);
+        }
+        self.tenants.insert(id, tenant);
+        Ok(())
+    }
+
+    /// Equal shares keep a namespace from evicting the files of another. A cluster confines either
+    /// all of its new trials or none, so the other kind of tenant needs no cache.
+    fn divide_caches(&mut self, is_confined: bool) -> io::Result<()> {
+        let Some(source) = &self.source else { return Ok(()) };
+        let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
+        let count = self.tenants.keys().filter(|id| is_in_use(id)).count();
+        let share = source.cache_bytes_max() / count as u64;
+        self.tenants.iter_mut().try_for_each(|(id, tenant)| {
+            tenant.enter_mut().stages.resize_caches(if is_in_use(id) { share } else { 0 })
         })
     }
 
@@ -165,7 +188,9 @@ impl WorkerDriver {
     /// Frees up to `bytes` of caches.
     pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
         let is_idle = self.is_idle();
-        self.stages.evict_caches(bytes, is_idle)
+        // The health check repeats this until enough is free.
+        let share = bytes.div_ceil(self.tenants.len() as u64);
+        self.tenants.values_mut().try_for_each(|it| it.enter_mut().evict_caches(share, is_idle))
     }
 
     /// Whether no trial waits or runs, and every outcome is in the log.
@@ -179,17 +204,23 @@ impl WorkerDriver {
 
     /// Purges the local data of removed runs, except their log output. Returns false if some of it
     /// cannot be removed yet.
-    pub fn purge(&self, blobs: &[Digest]) -> Result<bool, Error> {
-        let is_idle = self.is_idle();
-        let compacted = self.runner.compact(is_idle);
-        compacted.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
-        self.stages.purge(blobs, is_idle)
+    pub fn purge(&mut self, namespace: &Namespace, blobs: &[Digest]) -> Result<bool, Error> {
+        let mut is_purged = true;
+        for (id, tenant) in self.tenants.iter_mut().filter(|(id, _)| id.namespace() == *namespace) {
+            let is_idle = self.owners.values().all(|owner| owner != id);
+            is_purged &= tenant.enter_mut().purge(blobs, is_idle)?;
+        }
+        Ok(is_purged)
     }
 
     /// Leaves everything that runs to the next daemon.
     pub fn detach(self) {
-        self.stages.detach();
-        self.runner.detach();
+        self.tenants.into_values().for_each(Tenant::detach);
+    }
+
+    /// Stops all tasks and supervisors, and waits for their end.
+    pub fn shut_down(&self) {
+        self.tenants.values().for_each(|tenant| tenant.enter().runner.shut_down());
     }
 
     /// Every unacknowledged fence, for the hello of an embedded worker. Lease rule L14: trials that
@@ -218,286 +249,160 @@ impl WorkerDriver {
 
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn publish_stall_reason(&self) -> Option<String> {
-        self.stages.publish_stall_reason()
+        self.tenants.values().find_map(|tenant| tenant.enter().stages.publish_stall_reason())
     }
 
     /// Processes all events since the last tick. An error means that this host cannot start
     /// processes any more.
     pub fn tick(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        self.drain_reports(out)?;
-        self.drain_staged(out);
-        let due = self.agent.next_wakeup().is_some_and(|at| now.boot >= at);
-        if self.inputs.is_empty() && self.requests.starts.is_empty() && !due {
-            return Ok(());
+        for tenant in self.tenants.values_mut() {
+            tenant.enter_mut().poll(self.eviction.as_deref(), &mut self.inputs, out)?;
         }
-        if let Some(eviction) = &self.eviction {
-            for input in &mut self.inputs {
-                if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
-                    && eviction.caused(status)
-                {
-                    *input = AgentInput::ProcessStopped { fence: *fence };
-                }
-            }
+self.report_fault(out);
+        for fence in self.inputs.iter().filter_map(ended_trial) {
+            self.holders.remove(&fence);
         }
-        if let Some(locks) = &mut self.stages.locks {
-            self.inputs.iter().for_each(|input| locks.observe(input));
+        if !self.inputs.is_empty() || self.agent.next_wakeup().is_some_and(|at| now.boot >= at) {
+            let mut outputs = std::mem::take(&mut self.outputs);
+            self.agent.turn(now, &mut self.inputs, &mut outputs);
+            outputs.drain(..).try_for_each(|output| self.carry_out(output, out))?;
+            self.outputs = outputs;
         }
-        self.inputs.iter_mut().try_for_each(|input| self.stages.observe(input))?;
-        let ended = self.inputs.iter().filter_map(ended_trial);
-        let next = ended.filter_map(|fence| self.runner.end_resident_trial(fence, &self.stages));
-        for assignment in next.collect::<Vec<_>>() {
-            self.begin_in_resident(assignment)?;
-        }
-        self.agent.turn(now, &mut self.inputs, &mut self.outputs);
-        let mut outputs = std::mem::take(&mut self.outputs);
-        for output in outputs.drain(..) {
-            match output {
-                AgentOutput::Send { stream, message } => {
-                    out.push(DriverOutput::Message { stream, message });
-                }
-                AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
-                AgentOutput::Run(start) => match self.runner.admit(start, &self.stages) {
-                    Admitted::Fresh(start) => self.begin(start)?,
-                    Admitted::Resident(assignment) => self.begin_in_resident(assignment)?,
-                    Admitted::Waiting => {}
-                },
-                AgentOutput::Stop { fence, .. } if self.runner.withdraw(fence) => {
-                    self.inputs.push(AgentInput::ProcessNotStarted { fence });
-                }
-                AgentOutput::Stop { fence, reason } => match (self.stages.abandon(fence), reason) {
-                    (Some(input), _) => self.inputs.push(input),
-                    (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
-                    (None, StopCause::NotLeased) => self.requests.kills.push(fence),
-                },
-                AgentOutput::Recall(fences) => self.recall(&fences),
-                AgentOutput::ExclusiveDeadline(at) => self.runner.set_deadline(at),
-                AgentOutput::Forget(fences) => self.runner.acknowledge(&fences),
-                AgentOutput::ReleaseResidents(function) => {
-                    self.runner.release_residents(function.run, &function.path);
-                }
-                AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
-            }
-        }
-        self.outputs = outputs;
-        self.dispatch_requests(out);
+        self.dispatch_requests()?;
+        self.report_fault(out);
         Ok(())
     }
 
-    fn begin(&mut self, start: StartTrial) -> io::Result<()> {
-        if self.stages.needs_preparation(&start) {
-            return self.stages.prepare(start);
-        }
-        self.requests.starts.push(start);
-        Ok(())
-    }
-
-    fn begin_in_resident(&mut self, (start, files): Assignment) -> io::Result<()> {
-        self.stages.assign_resident(&start, &files);
-        let Some(workspace) = self.stages.ready_workspace(&start) else { return self.begin(start) };
-        self.runner.assign_workspace(start.fence, workspace);
-        self.requests.starts.push(start);
-        Ok(())
-    }
-
-    fn recall(&mut self, fences: &[Fence]) {
-        for &fence in fences {
-            if self.runner.withdraw(fence) {
-                self.inputs.push(AgentInput::ProcessNotStarted { fence });
-            } else if !self.stages.has_resident_directory(fence) {
-                // A trial in such a directory starts next. Giving it up would end the process.
-                self.inputs.extend(self.stages.cancel_preparation(fence));
-            }
-        }
-        self.runner.recall(fences);
-    }
-
-    pub fn wakes_at(&self) -> Option<BootTime> {
-        self.agent.next_wakeup()
-    }
-
-    /// The executor, which also serves the output of running tasks.
-    pub fn runner(&self) -> &TrialRunner {
-        &self.runner
-    }
-
-    /// Writes the tasks' output so far to disk.
-    pub fn flush_logs(&self) {
-        self.runner.flush_logs();
-    }
-
-    /// Takes the listener's reports. If the supervisor died, a new one is started.
-    fn drain_reports(&mut self, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        while let Ok(mut reports) = self.reports.try_recv() {
-            if let Some(eviction) = &self.eviction {
-                eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
-            }
-            if reports.iter().any(|report| !matches!(report, TrialReport::Started(_))) {
-                self.stages.note_process_end();
-            }
-            for report in reports {
-                if let TrialReport::NeedsPublishing(outcome) = report {
-                    self.publish(outcome)?;
-                    continue;
-                }
-                if let TrialReport::SupervisorLost { was_ready } = report {
-                    if was_ready {
-                        tracing::error!("the supervisor died; returning its steps to the queue");
-                        out.push(DriverOutput::SupervisorLost);
-                    } else {
-                        self.set_fault(Some(NO_SUPERVISOR.to_owned()), out);
-                        std::thread::sleep(RESTART_DELAY);
-                    }
-                    let (logs, listener) =
-                        (self.runner.logs().clone(), self.report_sender.clone().listener());
-                    self.runner =
-                        TrialRunner::with_logs(logs, &self.config, self.cpu_millis, listener)?;
-                }
-                self.inputs.extend(to_agent_input(report));
-            }
-        }
-        Ok(())
-    }
-
-    /// Stores the files of an ended trial. Its outcome is complete only after that.
-    fn publish(&mut self, outcome: Outcome) -> io::Result<()> {
-        let Some(mut ended) = self.runner.take_ended(outcome.fence) else {
-            self.inputs.push(AgentInput::ProcessEnded(outcome));
-            return Ok(());
-        };
-        if let Some(workspace) = &mut ended.workspace {
-            workspace.is_reusable = !self.runner.supervisor.may_have_orphans();
-        }
-        self.stages.publish(outcome, ended)
-    }
-
-    /// Starts the trials that are prepared, and returns those that this host cannot prepare at
-    /// the moment.
-    fn drain_staged(&mut self, out: &mut Vec<DriverOutput>) {
-        while let Some(staged) = self.stages.poll() {
-            match staged {
-                StagedTrial::Published(outcome, ended) => {
-                    self.runner.record_outcome(&outcome, ended);
-                    self.inputs.push(AgentInput::ProcessEnded(outcome));
-                }
-                StagedTrial::CacheHit(outcome) => {
-                    self.inputs.push(AgentInput::ProcessEnded(outcome))
-                }
-                StagedTrial::Prepared(start, Ok(workspace)) => {
-                    if let Some(workspace) = workspace {
-                        self.runner.assign_workspace(start.fence, workspace);
-                    }
-                    self.requests.starts.push(start);
-                }
-                StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
-                    if is_staging_failure(&error) {
-                        let reason = error_text("cannot fetch input files", &error);
-                        let reason = reason.replace('\n', "; ");
-                        out.push(DriverOutput::StagingFailed(reason.clone()));
-                        self.inputs.push(AgentInput::StagingFailed { fence, reason });
-                        continue;
-                    }
-                    let text = error_text("cannot fetch the input files of this step", &error);
-                    let outcome = spawn_failure_outcome(fence, &text, Errno::NODATA.raw_os_error());
-                    self.inputs.push(AgentInput::ProcessEnded(outcome));
-                }
-            }
-        }
-    }
-
-    fn set_fault(&mut self, fault: Option<String>, out: &mut Vec<DriverOutput>) {
+    fn report_fault(&mut self, out: &mut Vec<DriverOutput>) {
+        let fault = self.tenants.values().find_map(|tenant| tenant.enter().fault.clone());
         if fault != self.host_fault {
             self.host_fault.clone_from(&fault);
             out.push(DriverOutput::HostFault(fault));
         }
     }
 
-    fn dispatch_requests(&mut self, out: &mut Vec<DriverOutput>) {
-        let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
-        let has_starts = !starts.is_empty();
-        let mut fault = None;
-        if has_starts {
-            for report in self.runner.run(starts) {
-                if let TrialReport::StagingFailed { reason, .. } = &report {
-                    fault = Some(reason.clone());
+    fn carry_out(&mut self, output: AgentOutput, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+        match output {
+            AgentOutput::Send { stream, message } => {
+                out.push(DriverOutput::Message { stream, message });
+            }
+            AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
+            AgentOutput::Run(start) => self.run(start, out)?,
+            AgentOutput::Stop { fence, reason } => {
+                self.with_owners(&[fence], |tenant, _| tenant.enter_mut().stop(fence, reason));
+            }
+            AgentOutput::Recall(fences) => {
+                self.with_owners(&fences, |tenant, own| tenant.enter_mut().recall(own));
+            }
+            AgentOutput::Forget(fences) => {
+                self.with_owners(&fences, |tenant, own| tenant.enter().runner.acknowledge(own));
+                fences.iter().for_each(|fence| _ = self.owners.remove(fence));
+            }
+            AgentOutput::ExclusiveDeadline(at) => {
+                self.exclusive_deadline = Some(at);
+                self.tenants.values().for_each(|tenant| tenant.enter().runner.set_deadline(at));
+            }
+            AgentOutput::ReleaseResidents(function) => {
+                for tenant in self.tenants.values() {
+                    tenant.enter().runner.release_residents(function.run, &function.path);
                 }
-                self.inputs.extend(to_agent_input(report));
             }
-            starts.clear();
+            AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
         }
-        if !cancels.is_empty() {
-            self.runner.cancel(cancels);
-            cancels.clear();
-        }
-        if !kills.is_empty() {
-            self.runner.kill(kills);
-            kills.clear();
-        }
-        if has_starts {
-            self.set_fault(fault, out);
-        }
-        if !self.inputs.is_empty() {
-            (self.report_sender.wake)();
-        }
+        Ok(())
     }
-}
 
-impl ReportSender {
-    fn listener(self) -> impl FnMut(Vec<TrialReport>) + Send + 'static {
-        move |reports| {
-            // Sending fails only after the driver was dropped; the reports are then of no use.
-            if self.reports.send(reports).is_ok() {
-                (self.wake)();
+    /// Calls `action` for each tenant that has some of these trials, with its own.
+    fn with_owners(&mut self, fences: &[Fence], action: impl Fn(&mut Tenant, &[Fence])) {
+        for (id, tenant) in &mut self.tenants {
+            let is_own = |fence: &Fence| self.owners.get(fence) == Some(id);
+            let own: Vec<Fence> = fences.iter().copied().filter(is_own).collect();
+            if !own.is_empty() {
+                action(tenant, &own);
             }
         }
     }
-}
 
-/// How far a trial without an outcome had come when its worker crashed.
-fn state_at_crash((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, LeaseState)> {
-    let state = if open.process.is_some() { LeaseState::Running } else { LeaseState::Queued };
-    open.outcome.is_none().then_some((*fence, state))
-}
+    fn run(&mut self, start: StartTrial, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+        let (id, fence, task) = (start.tenant(), start.fence, start.task.clone());
+        if let Err(error) = self.ensure_tenant(&id) {
+            let reason = error_text("cannot isolate this step", &error);
+            out.push(DriverOutput::StagingFailed(reason.clone()));
+            self.inputs.push(AgentInput::StagingFailed { fence, reason });
+            (self.host.wake)();
+            return Ok(());
+        }
+        self.owners.insert(fence, id.clone());
+        let holds_resources = !task.placement.amounts.is_empty();
+        self.holders.extend(holds_resources.then(|| (fence, task.clone())));
+        let Some(admitted) = self.tenants[&id].enter().admit(start) else { return Ok(()) };
+        let mut awaited = Vec::new();
+        if holds_resources && self.tenants.len() > 1 {
+            task.placement.amounts.iter().for_each(|(resource, _)| self.make_room(resource));
+            awaited.extend(self.others(&id).flat_map(|it| it.enter().runner.exiting_pools()));
+        }
+        self.tenant_mut(&id).enter_mut().begin_after(awaited, admitted)
+    }
 
-/// The state of a trial that an earlier daemon left. Its processes were swept unless it was
-/// adopted.
-fn recovered_lease(fence: Fence, open: OpenTrial, adopted: Option<ExitCause>) -> RecoveredLease {
-    let RecordedTrial { run, path, cpu_millis } = open.trial;
-    let state = match (open.outcome, adopted) {
-        (Some(outcome), _) => RecoveredState::Finished(outcome),
-        (None, Some(cause)) => RecoveredState::Running {
-            stopping: match cause {
-                ExitCause::Stopped => Some(StopCause::Cancelled),
-                ExitCause::Killed => Some(StopCause::NotLeased),
-                ExitCause::Natural
-                | ExitCause::TimeLimit
-                | ExitCause::LoadTimeLimit
-                | ExitCause::MemoryLimit
-                | ExitCause::ProcessLimit
-                | ExitCause::Shutdown
-                | ExitCause::Deadline => None,
-            },
-        },
-        (None, None) => RecoveredState::Gone { started: true },
-    };
-    RecoveredLease { fence, run, path, cpu_millis, state }
-}
+    /// Ends idle resident processes until the dispatched trials fit beside the rest. The tenant
+    /// whose idle processes hold the most goes first.
+    fn make_room(&self, resource: &str) {
+        let leased = self.holders.values().map(|task| amount_of(&task.placement.amounts, resource));
+        let spare = leased.fold(amount_of(&self.host.resources, resource), u64::saturating_sub);
+        let idle = |tenant: &Tenant| tenant.enter().runner.idle_amount(resource);
+        while self.tenants.values().map(idle).fold(0, u64::saturating_add) > spare
+            && let Some(tenant) = self.tenants.values().max_by_key(|tenant| idle(tenant))
+        {
+            tenant.enter().runner.release_idle_holder(resource);
+        }
+    }
 
-fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
-    match report {
-        TrialReport::Started(started) => {
-            Some(AgentInput::ProcessStarted { fence: started.fence, at: started.started_at })
+    fn dispatch_requests(&mut self) -> io::Result<()> {
+        let busy = self.tenants.iter().filter(|(_, tenant)| tenant.enter().has_requests());
+        for id in busy.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            if amount_of(&self.host.resources, GPUS) > 0 {
+                let held = self.others(&id).flat_map(|it| it.enter().runner.held_gpus()).collect();
+                self.tenants[&id].enter().runner.exclude_gpus(held);
+            }
+            let exiting = self.others(&id).flat_map(|it| it.enter().runner.exiting_pools());
+            let exiting: Vec<u64> = exiting.collect();
+            self.tenant_mut(&id).enter_mut().dispatch_requests(&exiting)?;
         }
-        TrialReport::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
-        TrialReport::Returned { fence, started: true } => {
-            Some(AgentInput::ProcessStopped { fence })
-        }
-        TrialReport::Returned { fence, started: false } => {
-            Some(AgentInput::ProcessNotStarted { fence })
-        }
-        TrialReport::StagingFailed { fence, reason } => {
-            Some(AgentInput::StagingFailed { fence, reason })
-        }
-        // The driver handles these itself.
-        TrialReport::NeedsPublishing(_) | TrialReport::SupervisorLost { .. } => None,
+        Ok(())
+    }
+
+    fn others(&self, id: &TenantId) -> impl Iterator<Item = &Tenant> {
+        self.tenants.iter().filter(move |(other, _)| *other != id).map(|(_, tenant)| tenant)
+    }
+
+    fn tenant_mut(&mut self, id: &TenantId) -> &mut Tenant {
+        self.tenants.get_mut(id).expect("tenants are never removed")
+    }
+
+    pub fn wakes_at(&self) -> Option<BootTime> {
+        self.agent.next_wakeup()
+    }
+
+    /// The output of all tasks.
+    pub fn logs(&self) -> &Arc<LogStore> {
+        &self.host.logs
+    }
+
+    /// Writes the tasks' output so far to disk.
+    pub fn flush_logs(&self) {
+        self.tenants.values().for_each(|tenant| tenant.enter().runner.flush_logs());
+    }
+
+    /// Removes the homes of runs that have left this worker. Call it regularly.
+    pub fn expire_homes(&mut self) {
+        self.tenants.values_mut().for_each(|it| it.enter_mut().expire_homes(HOME_IDLE_TIME));
+    }
+
+    pub(crate) fn trial_files(&self) -> Vec<(Fence, TrialFiles)> {
+        self.tenants.values().flat_map(|tenant| tenant.enter().runner.trial_files()).collect()
+    }
+
+    pub(crate) fn kill_disk_culprit(&self, culprit: &DiskCulprit) {
+        self.tenants.values().for_each(|tenant| tenant.enter().runner.kill_disk_culprit(culprit));
     }
 }

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod cgroups;
+mod confinement;
 pub mod container;
 pub mod daemon;
 pub mod driver;

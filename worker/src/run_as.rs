@@ -1,10 +1,13 @@
-//! The task user: the only way for a worker to start a process or use a submitter's path.
+//! The rights of steps: the only way for a worker to start a process or use a submitter's path.
 //!
-//! A daemon that runs as root [installs](RunAs::install) one task user for the whole process, so
-//! that no caller has to pass it along or can forget to. [`command`] starts programs as that user
-//! (`clippy.toml` forbids other ways), and [`impersonate`] and [`crate::regular`] access files with
-//! its privileges. Without a task user, all of them use the privileges of this process.
+//! A thread [enters](StepRights::enter) the rights of the tenant that it works for, so that no
+//! caller has to pass them along. [`command`] starts programs with them (`clippy.toml` forbids other
+//! ways), and [`impersonate`] accesses files as their user. In a daemon, both panic on a thread
+//! that works for no tenant. Other processes use their own rights.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::marker::PhantomData;
+use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -12,7 +15,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::Arc;
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
@@ -21,21 +24,92 @@ use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-static CURRENT: OnceLock<RunAs> = OnceLock::new();
+use crate::confinement::Confinement;
 
-/// The task user of this process; None if steps run as the user of the process.
-pub fn current() -> Option<&'static RunAs> {
-    CURRENT.get()
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<StepRights>>> = const { RefCell::new(None) };
 }
 
-/// A command that runs as the task user, without the daemon's environment and terminal.
+static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
+
+/// What the steps of one tenant may do. The default is everything that this process may.
+#[derive(Default)]
+pub struct StepRights {
+    pub(crate) user: Option<Arc<RunAs>>,
+    pub(crate) confinement: Option<Confinement>,
+}
+
+/// Returns a thread to its earlier rights when dropped.
+#[must_use]
+pub struct Entered {
+    previous: Option<Arc<StepRights>>,
+    _not_send: PhantomData<*const ()>,
+}
+
+impl StepRights {
+    /// Makes it an error, for the lifetime of the process, to act for a step without its rights.
+    pub fn require() {
+        IS_REQUIRED.store(true, Ordering::Relaxed);
+    }
+
+    /// The rights that this thread has entered.
+    pub fn current() -> Arc<StepRights> {
+        CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| {
+            assert!(!IS_REQUIRED.load(Ordering::Relaxed), "this thread works for no tenant");
+            Arc::default()
+        })
+    }
+
+    pub fn enter(self: &Arc<Self>) -> Entered {
+        Entered { previous: CURRENT.replace(Some(self.clone())), _not_send: PhantomData }
+    }
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        CURRENT.set(self.previous.take());
+    }
+}
+
+/// Makes the `work` of a new thread run for the same tenant as this one.
+pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let rights = StepRights::current();
+    move || {
+        let _entered = rights.enter();
+        work()
+    }
+}
+
+/// The task user of this thread; None if steps run as the user of the process.
+pub fn current() -> Option<Arc<RunAs>> {
+    StepRights::current().user.clone()
+}
+
+/// Whether a process can belong to a step of this thread's tenant.
+pub fn may_own_process(pid: u32) -> bool {
+    let owner = fs::metadata(format!("/proc/{pid}")).map(|metadata| metadata.uid());
+    current().is_none_or(|user| owner.is_ok_and(|owner| owner == user.uid))
+}
+
+/// A command that runs with the rights of a step, without the daemon's environment and terminal.
 #[allow(clippy::disallowed_methods)]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
-    if let Some(run_as) = current() {
+    let (mut command, rights) = (Command::new(program), StepRights::current());
+    // First, because it needs the privileges that the user lacks.
+    if let Some(confinement) = &rights.confinement {
+        confinement.apply_to(&mut command);
+    }
+    if let Some(run_as) = rights.user.clone() {
         command.env_clear().envs(run_as.environment.iter().cloned());
+        let has_own_umask = rights.confinement.is_some();
+        let switch_user = move || {
+            if !has_own_umask {
+                rustix::process::umask(Mode::from_bits_retain(0o022));
+            }
+            run_as.drop_privileges()
+        };
         // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
-        unsafe { command.pre_exec(move || run_as.drop_privileges()) };
+        unsafe { command.pre_exec(switch_user) };
     }
     command
 }
@@ -55,7 +129,7 @@ pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
 pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
     let run_as = current().filter(|_| rustix::process::geteuid().is_root());
     let _restore =
-        run_as.map(|run_as| run_as.assume().expect("`install` has switched to this user before"));
+        run_as.map(|run_as| run_as.assume().expect("`check` has switched to this user before"));
     work()
 }
 
@@ -65,7 +139,7 @@ pub struct RunAs {
     pub uid: u32,
     pub gid: u32,
     /// Supplementary groups, such as `docker` or `video`.
-    groups: Vec<Gid>,
+    pub(crate) groups: Vec<Gid>,
     pub name: String,
     /// The complete environment of its processes.
     pub environment: Vec<(OsString, OsString)>,
@@ -93,7 +167,7 @@ impl RunAs {
         found.or_else(by_number).ok_or_else(|| format!("user `{requested}` not found"))
     }
 
-    fn new(uid: u32, gid: u32, name: &str) -> RunAs {
+    pub(crate) fn new(uid: u32, gid: u32, name: &str) -> RunAs {
         let groups = groups_of(name, &fs::read_to_string("/etc/group").unwrap_or_default());
         RunAs { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
     }
@@ -135,7 +209,7 @@ impl RunAs {
     }
 
     /// The first directory above `path` that the user cannot enter.
-    fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+    pub(crate) fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let may_enter = |directory: &&Path| {
             let Ok(metadata) = fs::metadata(directory) else { return false };
             let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
@@ -178,34 +252,9 @@ impl RunAs {
         Ok(chownat(parent_dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Lets the user traverse the worker's data directory to reach `home` and the
-    /// `readable` directories. Everything else there is inaccessible, including later files.
-    pub fn grant_access(&self, data_dir: &Path, home: &Path, readable: &[&str]) -> io::Result<()> {
-        rustix::process::umask(Mode::from_bits_retain(0o027));
-        // The directory may have belonged to this user, who could then open it again.
-        lchown(data_dir, Some(0), Some(self.gid))?;
-        set_mode(data_dir, 0o710)?;
-        for entry in fs::read_dir(data_dir)? {
-            let entry = entry?;
-            let is_readable = readable.iter().any(|name| entry.file_name() == *name);
-            if !is_readable && entry.path() != home {
-                lchown(entry.path(), Some(0), None)?;
-                set_mode(&entry.path(), 0o700)?;
-            }
-        }
-        for directory in readable.iter().map(|name| data_dir.join(name)) {
-            fs::create_dir_all(&directory)?;
-            lchown(&directory, Some(0), Some(self.gid))?;
-            // Files made inside get the group of this directory.
-            set_mode(&directory, 0o2710)?;
-        }
-        self.chown_tree(home)
-    }
-
-    /// Makes this the task user for the lifetime of the process.
-    pub fn install(self) -> io::Result<()> {
-        drop(self.assume()?);
-        CURRENT.set(self).map_err(|_| io::ErrorKind::AlreadyExists.into())
+    /// Checks that this process can switch to the user.
+    pub fn check(&self) -> io::Result<()> {
+        self.assume().map(drop)
     }
 
     /// Gives this thread the privileges of the user, until the result is dropped.
@@ -222,19 +271,10 @@ impl RunAs {
     fn drop_privileges(&self) -> io::Result<()> {
         // In the daemon's session the program could type into root's terminal.
         rustix::process::setsid()?;
-        rustix::process::umask(Mode::from_bits_retain(0o022));
         let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
         set_thread_groups(&self.groups)?;
         set_thread_res_gid(group, group, group)?;
         Ok(set_thread_res_uid(user, user, user)?)
-    }
-
-    /// Sets the environment of the user's processes, overriding `HOME` and `USER`.
-    pub fn set_environment(&mut self, mut environment: Vec<(OsString, OsString)>, home: &Path) {
-        let overrides = [("HOME".into(), home.into()), ("USER".into(), self.name.clone().into())];
-        environment.retain(|(name, _)| overrides.iter().all(|(other, _)| other != name));
-        environment.extend(overrides);
-        self.environment = environment;
     }
 }
 
@@ -274,7 +314,7 @@ pub(crate) fn open_directory(
     openat(parent_dir, name, flags, Mode::empty())
 }
 
-fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
@@ -301,6 +341,21 @@ mod tests {
             assert_eq!(owner(name), uid, "{name}");
         }
         assert_eq!(owner("kept"), own.0.as_raw());
+    }
+
+    #[test]
+    fn a_thread_has_the_rights_that_it_entered_or_inherited() {
+        let rights = |uid| {
+            let user = Some(Arc::new(RunAs::new(uid, uid, "user")));
+            Arc::new(StepRights { user, confinement: None })
+        };
+        let uid = || current().map(|user| user.uid);
+        let _outer = rights(1).enter();
+        let inner = rights(2).enter();
+        let inherited = inherit(uid);
+        drop(inner);
+        assert_eq!(uid(), Some(1));
+        assert_eq!(std::thread::spawn(inherited).join().unwrap(), Some(2));
     }
 
     #[test]

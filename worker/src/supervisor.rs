@@ -33,6 +33,9 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time between a dying process closing its files and its end.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A supervisor that reads nothing for this long may have been stopped.
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// A call to the listener.
 #[derive(Debug)]
 pub enum SupervisorMessage<'a> {
@@ -179,6 +182,7 @@ impl SupervisorClient {
         child: Option<Child>,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
+        socket_end.set_write_timeout(Some(STALL_TIMEOUT))?;
         let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
         let reader = Reader {
             socket: socket_end.try_clone()?,
@@ -193,7 +197,7 @@ impl SupervisorClient {
         };
         let reader = std::thread::Builder::new()
             .name("supervisor".to_owned())
-            .spawn(move || reader.read(listen))?;
+            .spawn(run_as::inherit(move || reader.read(listen)))?;
         Ok(SupervisorClient {
             socket: socket_end,
             write_lock: Mutex::default(),
@@ -213,7 +217,17 @@ impl SupervisorClient {
             return Ok(());
         }
         let _guard = lock(&self.write_lock);
-        (&self.socket).write_all(batch.bytes())
+        let mut rest = batch.bytes();
+        while !rest.is_empty() {
+            match (&self.socket).write(rest) {
+                Ok(written) => rest = &rest[written..],
+                // A step can stop its supervisor, which must not stop the other tenants.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.resume(),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Stops all tasks, with TERM first, and waits for the end of the supervisor.
@@ -304,7 +318,7 @@ impl AdoptableSupervisor {
 
 /// A short alias for a socket path, which is limited to 107 bytes. Valid while the returned file is
 /// open.
-fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
+pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
     let (Some(directory), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
@@ -460,6 +474,7 @@ impl Reader {
             && stat.session != own_stat.session
             && self.start_ticks.is_some_and(|started| started <= stat.start_ticks)
             && procfs::marks_of(pid).supervisor.is_none()
+            && run_as::may_own_process(pid)
             && !is_helper(pid)
     }
 

@@ -249,6 +249,40 @@ pub struct StartTrial {
     /// The project at the submission of a run in place.
     pub in_place_snapshot: Option<Digest>,
     pub reuse: Reuse,
+    /// Whether the cluster has a namespace besides `default`.
+    pub has_namespaces: bool,
+}
+
+impl StartTrial {
+    pub fn tenant(&self) -> TenantId {
+        if self.has_namespaces || !self.name.namespace.is_default() {
+            TenantId::Confined(self.name.namespace.clone())
+        } else {
+            TenantId::Unconfined
+        }
+    }
+}
+
+/// The trials that share a user, a supervisor and caches on a worker (decision 0087).
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TenantId {
+    /// Those of a local run, or of a cluster that has only `default`.
+    #[default]
+    Unconfined,
+    Confined(Namespace),
+}
+
+impl TenantId {
+    pub fn namespace(&self) -> Namespace {
+        match self {
+            TenantId::Unconfined => Namespace::DEFAULT,
+            TenantId::Confined(namespace) => namespace.clone(),
+        }
+    }
+
+    pub fn is_confined(&self) -> bool {
+        *self != TenantId::Unconfined
+    }
 }
 
 /// Which earlier results a traced trial may return instead of running.

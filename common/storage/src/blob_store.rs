@@ -38,7 +38,7 @@ const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 struct CacheLimit {
-    bytes_max: u64,
+    bytes_max: AtomicU64,
     /// Bytes added since the last scan.
     added_bytes: AtomicU64,
 }
@@ -134,7 +134,7 @@ impl BlobStore {
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
     pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
-        let cache = Some(CacheLimit { bytes_max, added_bytes: AtomicU64::new(0) });
+        let cache = Some(CacheLimit { bytes_max: bytes_max.into(), added_bytes: AtomicU64::new(0) });
         Ok(BlobStore { cache, ..BlobStore::open(root)? })
     }
 
@@ -317,13 +317,20 @@ impl BlobStore {
 
     fn record_growth(&self, bytes: u64) {
         let Some(CacheLimit { bytes_max, added_bytes }) = &self.cache else { return };
+        let bytes_max = bytes_max.load(Ordering::Relaxed);
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
-            let excess = |total: u64| total.saturating_sub(*bytes_max);
+            let excess = |total: u64| total.saturating_sub(bytes_max);
             if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
                 tracing::warn!("cannot evict files: {error}");
             }
         }
+    }
+
+    /// Changes the limit of a cache, and evicts what exceeds it.
+    pub fn resize(&self, bytes_max: u64) -> Result<(), Error> {
+        self.cache.iter().for_each(|cache| cache.bytes_max.store(bytes_max, Ordering::Relaxed));
+        self.evict_except(|total| total.saturating_sub(bytes_max), &HashMap::new(), true)
     }
 
     /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently

@@ -64,7 +64,8 @@ impl StartEncoder {
                 lists: maps.iter().map(|map| map.lists.join(NAME_SEPARATOR)).collect(),
                 code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
                 project: start.project.to_string(),
-                reuse: i32::from(match start.reuse {
+                has_namespaces: start.has_namespaces,
+reuse: i32::from(match start.reuse {
                     Reuse::Cache => v1::Reuse::Unspecified,
                     Reuse::OwnResult => v1::Reuse::OwnResult,
                     Reuse::Nothing => v1::Reuse::Nothing,
@@ -244,7 +245,8 @@ impl StartDecoder {
             code_snapshot: snapshot(&trial.code_snapshot)?,
             project: if trial.project.is_empty() { Arc::default() } else { trial.project.into() },
             in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
-            reuse: match v1::Reuse::try_from(trial.reuse) {
+            has_namespaces: trial.has_namespaces,
+reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
                 Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
                 Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,

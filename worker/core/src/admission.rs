@@ -5,20 +5,25 @@
 //! order, which is the order of their grants and already reflects priorities. A trial that does not
 //! fit blocks every later one that needs CPUs, so that small trials never starve a big one. A trial
 //! whose older process is still running is parked and blocks no other.
+//!
+//! Each tenant has its own supervisor, which knows nothing of the others. There is a surplus only
+//! while one tenant has all the dispatched trials.
 
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::StartTrial;
+use dagmar_common::lease::{StartTrial, TenantId};
 use dagmar_common::limits::SUPERVISOR_QUEUE_FACTOR;
 
-use crate::fence_table::TrialKey;
+use crate::fence_table::{Lease, TrialKey};
 
 #[derive(Debug)]
 pub(crate) struct Admission {
     capacity_millis: u32,
     /// Milli-cpus of all trials at the supervisor, running or waiting there.
     dispatched_millis: u64,
+    /// The same for each tenant.
+    tenant_millis: BTreeMap<TenantId, u64>,
     waiting: BTreeMap<Fence, StartTrial>,
     /// Trials whose older process still runs on this host.
     parked: BTreeMap<Fence, (TrialKey, StartTrial)>,
@@ -26,8 +31,8 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub fn new(capacity_millis: u32) -> Self {
-        let (waiting, parked) = (BTreeMap::new(), BTreeMap::new());
-        Admission { capacity_millis, dispatched_millis: 0, waiting, parked }
+        let (tenant_millis, waiting, parked) = Default::default();
+        Admission { capacity_millis, dispatched_millis: 0, tenant_millis, waiting, parked }
     }
 
     pub fn capacity_millis(&self) -> u32 {
@@ -54,7 +59,9 @@ impl Admission {
     pub fn next(&mut self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<StartTrial> {
         let fits = |start: &StartTrial| {
             let request = self.capped_request(start.task.resources.cpu_millis);
-            let oversubscription = if !start.task.guarantees.is_none() {
+            let own_millis = self.tenant_millis.get(&start.tenant()).copied().unwrap_or(0);
+let is_shared = own_millis < self.dispatched_millis;
+let oversubscription = if is_shared || !start.task.guarantees.is_none() {
                 1
             } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
                 // One workspace is made while another trial runs; more would only take space.
@@ -73,19 +80,23 @@ impl Admission {
             eligible.find(|start| start.task.resources.cpu_millis == 0)?.fence
         };
         let start = self.waiting.remove(&fence)?;
-        self.charge(start.task.resources.cpu_millis);
+        self.charge(start.tenant(), start.task.resources.cpu_millis);
         Some(start)
     }
 
     /// Charges CPUs, also for a process that an earlier daemon of this worker left running.
-    pub fn charge(&mut self, cpu_millis: u32) {
-        self.dispatched_millis += self.capped_request(cpu_millis);
+    pub fn charge(&mut self, tenant: TenantId, cpu_millis: u32) {
+let request = self.capped_request(cpu_millis);
+self.dispatched_millis += request;
+*self.tenant_millis.entry(tenant).or_default() += request;
     }
 
     /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
-    pub fn release(&mut self, cpu_millis: u32, trial: Option<&TrialKey>) {
-        self.dispatched_millis -= self.capped_request(cpu_millis);
-        let Some(trial) = trial else { return };
+    pub fn release(&mut self, lease: &Lease) {
+let request = self.capped_request(lease.cpu_millis);
+self.dispatched_millis -= request;
+*self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
+let Some(trial) = &lease.trial else { return };
         let next = self.parked.iter().find(|(_, (key, _))| key == trial).map(|(fence, _)| *fence);
         if let Some((_, start)) = next.and_then(|fence| self.parked.remove(&fence)) {
             self.enqueue(start);
@@ -111,5 +122,6 @@ impl Admission {
         assert_eq!(waiting, queued, "the queue and the table differ");
         let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
         assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
+assert_eq!(used, self.tenant_millis.values().sum::<u64>(), "CPUs of tenants");
     }
 }

@@ -94,10 +94,11 @@ impl Agent {
             };
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
+lease.tenant = record.tenant.clone();
             lease.is_recorded = true;
             let is_running = lease.is_running();
             if self.fences.insert(record.fence, lease) && is_running {
-                self.admission.charge(record.cpu_millis);
+                self.admission.charge(record.tenant, record.cpu_millis);
             }
         }
     }
@@ -313,6 +314,13 @@ impl Agent {
             self.report(fence);
             return;
         }
+        let namespace = &start.name.namespace;
+        if !self.identity.namespaces.contains(namespace) {
+            let reason = format!("this worker does not serve the namespace `{namespace}`");
+            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::NotStaged(reason.into())));
+            self.report(fence);
+            return;
+        }
         if start.task.function == Function::Noop {
             self.fences.insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
             self.report(fence);
@@ -333,6 +341,7 @@ impl Agent {
         }
         let has_process = self.fences.running_fence(&trial).is_some();
         let mut lease = Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued);
+lease.tenant = start.tenant();
         lease.resident = ResidentFunction::of(&start);
         if let Some(function) = &lease.resident {
             self.residents.touch(function.clone(), self.now.boot);
@@ -467,7 +476,7 @@ impl Agent {
     fn release_process(&mut self, fence: Fence) -> Option<Option<StopCause>> {
         let lease = self.fences.get(fence)?;
         let LeasePhase::Running { stopping, .. } = lease.phase else { return None };
-        self.admission.release(lease.cpu_millis, lease.trial.as_ref());
+        self.admission.release(lease);
         Some(stopping)
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{LeaseState, Outcome, ResidentFunction, TrialName};
+use dagmar_common::lease::{LeaseState, Outcome, ResidentFunction, TenantId, TrialName};
 use dagmar_common::time::WallTime;
 
 use crate::io::StopCause;
@@ -76,6 +76,7 @@ impl LeasePhase {
 pub(crate) struct Lease {
     /// None for fences that never have a process: no-ops, and cancels whose start never came.
     pub trial: Option<TrialKey>,
+    pub tenant: TenantId,
     pub cpu_millis: u32,
     /// The trial's start has been reported on this stream, and its end has not.
     pub start_reported: bool,
@@ -90,6 +91,7 @@ impl Lease {
     pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: LeasePhase) -> Self {
         Lease {
             trial,
+tenant: TenantId::Unconfined,
             cpu_millis,
             start_reported: false,
             is_recorded: false,
@@ -107,6 +109,7 @@ impl Lease {
 #[derive(Debug)]
 pub struct RecoveredLease {
     pub fence: Fence,
+    pub tenant: TenantId,
     pub run: RunNo,
     /// The same as [`TrialName::path`].
     pub path: Arc<str>,

@@ -18,6 +18,7 @@ use super::*;
 mod exclusive;
 mod health;
 mod residents;
+mod tenants;
 
 const FILLER_FENCES: std::ops::Range<u64> = 91..91 + SUPERVISOR_QUEUE_FACTOR as u64;
 
@@ -205,6 +206,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
+has_namespaces: false,
     }
 }
 
@@ -453,6 +455,7 @@ fn a_stale_worker_finishes_running_trials_and_rejoins() {
 fn a_new_daemon_restores_its_recorded_fences() {
     let mut harness = Harness::new();
     let record = |fence, state| RecoveredLease {
+tenant: Default::default(),
         fence: Fence(fence),
         run: RunNo(1),
         path: format!("p{fence}").into(),

@@ -1,10 +1,11 @@
 //! The client of an engine: runs one container, from pulling its image to collecting its exit code.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::env;
 use std::time::Duration;
 
-use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
+use serde::{Deserialize, Serialize};
+use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType};
 use dagmar_common::code_identity;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
@@ -25,13 +26,79 @@ use crate::task::variables;
 /// How often to check that the supervisor is still alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+pub const ABANDONED: &str = "the supervisor process has exited";
+
 /// The CPU scheduler period to which the container's quota refers.
 const PERIOD_US: i64 = 100_000;
+
+/// The process of a container, as the environment of its client describes it.
+#[derive(Serialize, Deserialize)]
+pub struct ContainerProcess {
+    argv: Vec<String>,
+    env: Vec<String>,
+    run: String,
+    step: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ContainerExit {
+    code: u8,
+    image: String,
+    /// CPU time in microseconds, and peak memory.
+    usage: Option<(u64, u64)>,
+    was_oom_killed: bool,
+}
+
+/// Why a container has to end.
+pub enum Interrupt {
+    /// It gets SIGTERM.
+    Terminate,
+    /// Nobody waits for its outcome.
+    Abandon,
+}
+
+impl ContainerProcess {
+    /// `declared` are the variables to pass, besides the parameters and ours.
+    pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
+        let env = variables::of_step(declared).map(|(name, value)| format!("{name}={value}"));
+        let [run, step] = ["DAGMAR_RUN", "DAGMAR_STEP"].map(|it| env::var(it).unwrap_or_default());
+        ContainerProcess { argv, env: env.collect(), run, step }
+    }
+}
+
+impl ContainerExit {
+    /// Tells the worker about the container, and returns its exit code.
+    pub fn report(self) -> Result<u8, String> {
+        report(code_identity::IMAGE, &self.image)?;
+        // Without a sample the usage is unknown, and must not be mistaken for that of this process.
+        let usage = self.usage.map(|(cpu_us, peak_memory)| format!("{cpu_us} {peak_memory}"));
+        report(code_identity::USAGE, usage.as_deref().unwrap_or("unknown"))?;
+        if self.was_oom_killed {
+            report(code_identity::OUT_OF_MEMORY, "killed")?;
+        }
+        Ok(self.code)
+    }
+}
+
+/// Handles SIGTERM from here on, and returns a function that waits for the next interrupt.
+pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, String> {
+    let signal_error = |error| format!("cannot install a signal handler: {error}");
+    let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
+    let (parent, mut ticks) = (rustix::process::getppid(), tokio::time::interval(POLL_INTERVAL));
+    Ok(async move || {
+        while rustix::process::getppid() == parent {
+            tokio::select! {
+                _ = sigterm.recv() => return Interrupt::Terminate,
+                _ = ticks.tick() => {}
+            }
+        }
+        Interrupt::Abandon
+    })
+}
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
 pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
     let image = images::resolve(engine, spec).await?;
-    let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let user = match rustix::process::geteuid() {
         user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
         user => format!("{}:{}", user.as_raw(), rustix::process::getegid().as_raw()),
@@ -40,30 +107,48 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
     let mark: String = variable(MARK_VARIABLE).chars().take(8).collect();
     let name = format!("dagmar-{mark}-{}", variable(FENCE_VARIABLE));
 
-    // Handle SIGTERM from here on, so that a started container gets time to exit.
-    let signal_error = |error| format!("cannot install a signal handler: {error}");
-    let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
-    let parent = rustix::process::getppid();
+    // Only a started container needs time to exit.
+    let interrupts = supervisor_interrupts()?;
     let reaper = Reaper::start(&name)
         .map_err(|error| format!("cannot start the cleanup process: {error}"))?;
+    let mounts = mounts::mounts(spec).map_err(|error| format!("cannot prepare the mounts: {error}"))?;
+    let mut body = create_body(spec, ContainerProcess::of_step(&spec.variables, argv), &user, mounts);
+    // A container does not descend from its client, and would not inherit this.
+    if rustix::thread::no_new_privs() == Ok(true) {
+        forbid_privileges(&mut body);
+    }
+    let exit = execute(engine, &name, spec, image, body, interrupts).await?;
+    engine.remove(&name).await;
+    reaper.release();
+    exit.report()
+}
+
+/// Creates a container and forwards its output until it exits. The caller removes it.
+pub async fn execute(
+    engine: &Engine,
+    name: &str,
+    spec: &ContainerSpec,
+    image: ImageInspect,
+    body: ContainerCreateBody,
+    mut next_interrupt: impl AsyncFnMut() -> Interrupt,
+) -> Result<ContainerExit, String> {
+    let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let attach_stdin = spec.tools.is_some();
     let terminal = attach_stdin.then(|| TerminalGuard::change(Termios::make_raw)).flatten();
-    let body = create_body(spec, &id, &user, argv)
-        .map_err(|error| format!("cannot prepare the mounts: {error}"))?;
-    let body = ContainerCreateBody { tty: Some(terminal.is_some()), ..body };
+    let body = ContainerCreateBody { image: Some(id.clone()), tty: Some(terminal.is_some()), ..body };
     let to_message = |error| engine_message(&error);
-    engine.create(&name, body).await.map_err(to_message)?;
-    let attached = engine.start(&name, attach_stdin).await.map_err(to_message)?;
+    engine.create(name, body).await.map_err(to_message)?;
+    let attached = engine.start(name, attach_stdin).await.map_err(to_message)?;
     if attach_stdin {
         tokio::spawn(forward_stdin(attached.input));
     }
     let mut size = None;
-    let mut exited = Box::pin(engine.follow(&name, attached.output));
-    let (mut samples, mut usage) = (Box::pin(engine.usage(&name)), None::<Usage>);
+    let mut exited = Box::pin(engine.follow(name, attached.output));
+    let (mut samples, mut usage) = (Box::pin(engine.usage(name)), None::<Usage>);
     let code = loop {
         let current_size = terminal.as_ref().and_then(|_| terminal::size());
         if let Some(current_size) = current_size.filter(|_| size != current_size) {
-            engine.resize(&name, current_size).await;
+            engine.resize(name, current_size).await;
             size = Some(current_size);
         }
         tokio::select! {
@@ -72,37 +157,37 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
                 let earlier = usage.map_or(0, |usage| usage.peak_memory);
                 usage = Some(Usage { peak_memory: sample.peak_memory.max(earlier), ..sample });
             }
-            _ = sigterm.recv() => engine.terminate(&name).await,
-            // Without a supervisor the trial has no outcome; the reaper removes the container.
-            () = tokio::time::sleep(POLL_INTERVAL) => if rustix::process::getppid() != parent {
-                return Err("the supervisor process has exited".to_owned());
-            }
+            interrupt = next_interrupt() => match interrupt {
+                Interrupt::Terminate => engine.terminate(name).await,
+                Interrupt::Abandon => return Err(ABANDONED.to_owned()),
+            },
+            () = tokio::time::sleep(POLL_INTERVAL), if terminal.is_some() => {}
         }
     };
-    let was_oom_killed = code != 0 && engine.was_oom_killed(&name).await;
+    let was_oom_killed = code != 0 && engine.was_oom_killed(name).await;
     if was_oom_killed {
         let limit_mib = spec.memory >> 20;
         eprintln!("dagmar: the container exceeded the step's memory limit ({limit_mib} MiB)");
     }
-    engine.remove(&name).await;
-    reaper.release();
-    let digest = container_engine::digests(image).into_iter().next().unwrap_or(id);
-    report(code_identity::IMAGE, &digest)?;
-    // Without a sample the usage is unknown, and must not be mistaken for that of this process.
-    let usage = usage.map(|Usage { cpu_us, peak_memory }| format!("{cpu_us} {peak_memory}"));
-    report(code_identity::USAGE, usage.as_deref().unwrap_or("unknown"))?;
-    if was_oom_killed {
-        report(code_identity::OUT_OF_MEMORY, "killed")?;
-    }
-    Ok(u8::try_from(code).unwrap_or(u8::MAX))
+    Ok(ContainerExit {
+        code: u8::try_from(code).unwrap_or(u8::MAX),
+        image: container_engine::digests(image).into_iter().next().unwrap_or(id),
+        usage: usage.map(|usage| (usage.cpu_us, usage.peak_memory)),
+        was_oom_killed,
+    })
 }
 
-fn create_body(
+/// Keeps the setuid programs and file capabilities of an image from taking effect.
+pub fn forbid_privileges(body: &mut ContainerCreateBody) {
+    body.host_config.get_or_insert_default().security_opt = Some(vec!["no-new-privileges".into()]);
+}
+
+pub fn create_body(
     spec: &ContainerSpec,
-    image: &str,
+    process: ContainerProcess,
     user: &str,
-    argv: Vec<String>,
-) -> std::io::Result<ContainerCreateBody> {
+    mounts: Vec<mounts::Mount>,
+) -> ContainerCreateBody {
     let limits = HostConfig {
         // An init process forwards SIGTERM, which PID 1 would ignore without a handler.
         init: Some(true),
@@ -112,26 +197,20 @@ fn create_body(
         // No swap beyond the memory.
         memory_swap: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
         pids_limit: spec.max_processes.map(i64::from),
-        mounts: Some(mounts::mounts(spec)?.into_iter().map(engine_mount).collect()),
+        mounts: Some(mounts.into_iter().map(engine_mount).collect()),
         // The client forwards the output, so the engine need not store it too.
         log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
         ..HostConfig::default()
     };
-    let label = |name: &str, variable| (name.to_owned(), env::var(variable).unwrap_or_default());
-    Ok(ContainerCreateBody {
-        image: Some(image.to_owned()),
+    ContainerCreateBody {
         // The command replaces whatever the image would run.
-        entrypoint: Some(argv),
-        env: Some(
-            variables::of_step(&spec.variables)
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect(),
-        ),
+        entrypoint: Some(process.argv),
+        env: Some(process.env),
         user: Some(user.to_owned()),
         working_dir: Some(spec.working_dir.to_string_lossy().into_owned()),
         labels: Some(HashMap::from([
-            label("dagmar.run", "DAGMAR_RUN"),
-            label("dagmar.step", "DAGMAR_STEP"),
+            ("dagmar.run".to_owned(), process.run),
+            ("dagmar.step".to_owned(), process.step),
         ])),
         attach_stdin: Some(spec.tools.is_some()),
         open_stdin: Some(spec.tools.is_some()),
@@ -140,7 +219,7 @@ fn create_body(
         attach_stderr: Some(true),
         host_config: Some(limits),
         ..ContainerCreateBody::default()
-    })
+    }
 }
 
 fn engine_mount(mounts::Mount { source, target, is_read_only }: mounts::Mount) -> Mount {

@@ -8,11 +8,16 @@ use dagmar_integrations::container_engine;
 use super::apptainer;
 use super::engine::Engine;
 use super::spec::ContainerSpec;
-use crate::run_as;
+use crate::run_as::{self, StepRights};
 
 /// The identity that a step would record for an image; None if this host cannot tell before the
 /// step runs. Must be called outside of an async runtime.
 pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
+    let rights = StepRights::current();
+    let has_broker = rights.user.is_some() && rights.confinement.is_some();
+    if has_broker && is_reference(name) && !apptainer::is_own_image(name) {
+        return container_engine::local_image_digests(name).into_iter().next();
+    }
     // A submitter's text becomes part of the request, so the engine must see the task user.
     run_as::impersonate(|| {
         if apptainer::is_own_image(name) {
@@ -20,6 +25,13 @@ pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
         }
         container_engine::local_image_digests(name).into_iter().next()
     })
+}
+
+/// Whether a name can only stand for an image when it is part of the URL of a request.
+pub(super) fn is_reference(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte))
+        && !name.contains("..")
 }
 
 /// The image of the earlier run if it is still available, else the one that the step names.

@@ -6,8 +6,10 @@
 //! its client, and the rest of the worker needs no knowledge of containers.
 //!
 //! Without an engine, or for an image that only it can run, the client starts Apptainer instead.
+//! The client of a namespace that has its own user cannot reach the engine, and asks its [`Broker`].
 
 mod apptainer;
+mod broker;
 mod client;
 mod engine;
 mod images;
@@ -23,6 +25,7 @@ use std::process::ExitCode;
 
 use dagmar_common::code_identity;
 use engine::Engine;
+pub use broker::{BROKER_VARIABLE, Broker, engine_groups};
 pub use images::local_image_id;
 pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
 
@@ -53,7 +56,7 @@ pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<
     Some((spec.argv_prefix().into_iter().chain(shell_argv).collect(), command.to_vec()))
 }
 
-/// Runs the client of a container, or its reaper.
+/// Runs the client of a container, its reaper, or its process of the broker.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(first) = arguments.next().and_then(|text| text.into_string().ok()) else {
         return ExitCode::from(2);
@@ -63,9 +66,13 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
     };
     if first == reaper::REAPER_ARGUMENT {
-        let name = arguments.next().unwrap_or_default();
-        runtime.block_on(reaper::reap(&name.to_string_lossy()));
+        let name = arguments.next().and_then(|name| name.into_string().ok());
+        runtime.block_on(reaper::reap(name.as_deref()));
         return ExitCode::SUCCESS;
+    }
+    if first == broker::SERVE_ARGUMENT {
+        let served = runtime.block_on(broker::serve(arguments));
+        return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let argv = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let result = match serde_json::from_str(&first) {
@@ -80,24 +87,28 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
 async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
-    let engine = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
-        _ if apptainer::is_own_image(&spec.image) => None,
-        "apptainer" => None,
-        "docker" | "podman" => Some(Engine::connect().await?),
-        "" => match Engine::connect().await {
-            Err(_) if apptainer::is_installed() => None,
-            connected => Some(connected?),
-        },
+    let may_fall_back = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
+        _ if apptainer::is_own_image(&spec.image) => return apptainer::run(spec, argv),
+        "apptainer" => return apptainer::run(spec, argv),
+        "docker" | "podman" => false,
+        "" => apptainer::is_installed(),
         other => {
             return Err(format!(
                 "{ENGINE_VARIABLE} is `{other}`; expected `docker`, `podman` or `apptainer`"
             ));
         }
     };
-    match engine {
-        Some(engine) => client::run(&engine, spec, argv).await,
-        None => apptainer::run(spec, argv),
-    }
+    let no_engine = match env::var_os(BROKER_VARIABLE) {
+        Some(socket) => match broker::request(Path::new(&socket), spec, argv.clone()).await? {
+            broker::Reply::Ended(exit) => return exit?.report(),
+            broker::Reply::NoEngine(reason) => reason,
+        },
+        None => match Engine::connect().await {
+            Ok(engine) => return client::run(&engine, spec, argv).await,
+            Err(reason) => reason,
+        },
+    };
+    if may_fall_back { apptainer::run(spec, argv) } else { Err(no_engine) }
 }
 
 /// Tells the worker something about a container that has exited.

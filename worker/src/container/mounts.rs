@@ -28,6 +28,14 @@ pub enum Source {
     EmptyFile,
 }
 
+impl Mount {
+    /// Makes a path appear empty.
+    pub fn hiding(target: PathBuf, is_dir: bool) -> Mount {
+        let source = if is_dir { Source::EmptyDirectory } else { Source::EmptyFile };
+        Mount { source, target, is_read_only: !is_dir }
+    }
+}
+
 /// Mounts the trial's files at their host paths, so that its variables stay valid.
 pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
     let bind = |path: &Path, is_read_only| Mount {
@@ -39,13 +47,7 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
     let mut mounts =
         vec![bind(&spec.project, false), Mount { source, ..bind(&spec.library, true) }];
     mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
-    mounts.extend(spec.hidden.iter().map(|path| {
-        if path.is_dir() {
-            Mount { source: Source::EmptyDirectory, ..bind(path, false) }
-        } else {
-            Mount { source: Source::EmptyFile, ..bind(path, true) }
-        }
-    }));
+    mounts.extend(spec.hidden.iter().map(|path| Mount::hiding(path.clone(), path.is_dir())));
     let inputs = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
     mounts.extend(inputs.map(|path| bind(&path, true)));
     if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {

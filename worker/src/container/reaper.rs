@@ -3,6 +3,9 @@
 //! The reaper reads a pipe whose other end only the client holds. It carries the trial's marks, so
 //! the supervisor waits for it before reporting the end of the trial.
 
+use std::os::unix::net::UnixStream;
+use std::os::fd::{AsFd, OwnedFd};
+use std::net::Shutdown;
 use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
@@ -13,20 +16,30 @@ use super::ARGUMENT;
 use super::engine::Engine;
 use crate::run_as;
 
-/// The second argument of a reaper; the name of the container follows.
+/// The second argument of a reaper; the name of the container follows, unless a broker has it.
 pub const REAPER_ARGUMENT: &str = "keep";
 
 pub struct Reaper(Child);
 
 impl Reaper {
     pub fn start(container: &str) -> io::Result<Reaper> {
+        Reaper::spawn(Some(container), Stdio::null())
+    }
+
+    /// The reaper of the container that a broker runs for this connection.
+    pub fn for_broker(connection: &UnixStream) -> io::Result<Reaper> {
+        Reaper::spawn(None, OwnedFd::from(connection.try_clone()?).into())
+    }
+
+    fn spawn(container: Option<&str>, stdout: Stdio) -> io::Result<Reaper> {
         let child = run_as::command("/proc/self/exe")
             .arg0(REAPER_NAME)
-            .args([ARGUMENT, REAPER_ARGUMENT, container])
+            .args([ARGUMENT, REAPER_ARGUMENT])
+.args(container)
             // Its own process group shields it from signals to the client's group.
             .process_group(0)
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(stdout)
             .stderr(Stdio::null())
             .spawn()?;
         Ok(Reaper(child))
@@ -42,12 +55,22 @@ impl Reaper {
 }
 
 /// Waits for the client to exit, and removes its container unless the client did.
-pub async fn reap(container: &str) {
+pub async fn reap(container: Option<&str>) {
     let mut released = Vec::new();
     let _ = io::stdin().read_to_end(&mut released);
-    if released.is_empty()
-        && let Ok(engine) = Engine::connect().await
-    {
+    if !released.is_empty() {
+        return;
+    }
+    let Some(container) = container else { return drop(hang_up()) };
+    if let Ok(engine) = Engine::connect().await {
         engine.remove(container).await;
     }
+}
+
+/// Makes the broker remove the container, after which it closes its side too.
+fn hang_up() -> io::Result<u64> {
+    let mut connection = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    connection.set_nonblocking(false)?;
+    connection.shutdown(Shutdown::Write)?;
+    io::copy(&mut connection, &mut io::sink())
 }

@@ -16,7 +16,7 @@ use crate::task::variables;
 /// The name prefix of Dagmar's state directories.
 const STATE_PREFIX: &str = ".dagmar";
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub image: String,
     /// The digest of the image that the step used in the run that is being repeated.

@@ -1,4 +1,4 @@
-//! A worker's access to the cluster's blob store: direct if possible, else through the coordinator.
+//! A tenant's access to the cluster's blob store: direct if possible, else through the coordinator.
 
 use std::fs::File;
 use std::io;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use dagmar_common::namespace::Namespace;
 use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
@@ -38,6 +39,7 @@ type Service = BlobServiceClient<Connection>;
 pub struct ClusterStore {
     endpoints: AddressList,
     credentials: Credentials,
+    namespace: Namespace,
     runtime: Runtime,
     /// With the coordinator that was preferred when it was opened.
     connection: Mutex<Option<(Address, Service)>>,
@@ -54,12 +56,12 @@ struct CachedStore {
 }
 
 impl ClusterStore {
-    pub fn new(endpoints: &AddressList, credentials: &Credentials) -> Result<Self, Error> {
+    pub fn new(endpoints: &AddressList, credentials: &Credentials, namespace: Namespace) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
         let (endpoints, credentials) = (endpoints.clone(), credentials.clone());
         let (connection, cached) = Default::default();
-        Ok(ClusterStore { endpoints, credentials, runtime, connection, cached })
+        Ok(ClusterStore { endpoints, credentials, namespace, runtime, connection, cached })
     }
 
     /// Runs `work`, which must be idempotent, and blocks until it has ended.
@@ -77,7 +79,7 @@ impl ClusterStore {
             }
             *lock(&self.connection) = None;
             let connection = connection::connect(&self.endpoints, &self.credentials).await?;
-            let service = BlobServiceClient::new(connection);
+            let service = BlobServiceClient::new(connection.in_namespace(&self.namespace));
             *lock(&self.connection) = Some((self.endpoints.first(), service.clone()));
             work(service).await
         })
@@ -116,7 +118,7 @@ impl ClusterStore {
             None
         } else {
             match open(&description).await {
-                Ok(store) => Some(store),
+                Ok(store) => Some(store.for_namespace(&self.namespace)),
                 Err(error) => {
                     warn_fallback(&error);
                     None

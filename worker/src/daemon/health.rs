@@ -3,17 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
+use dagmar_common::namespace::NAMESPACES_DIR;
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
 
 use crate::driver::WorkerDriver;
-use crate::executor::disk_use::{DiskCulprit, measure};
+use crate::executor::disk_use::{DiskCulprit, measure, start_search};
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
-const MONITORED_DIRS: [&str; 5] = ["workspaces", "scratch", "blobs", "work", "logs"];
+const MONITORED_DIRS: [&str; 6] = ["workspaces", "scratch", "blobs", "work", "logs", NAMESPACES_DIR];
 
 pub struct HealthCheck {
     directories: Vec<PathBuf>,
@@ -45,11 +46,11 @@ impl HealthCheck {
         let found = self.find_fault().map(|(directory, _, fault)| (directory.to_owned(), fault));
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
             if let Some(culprit) = search.join().ok().flatten().filter(|_| found.is_some()) {
-                driver.runner().kill_disk_culprit(culprit);
+                driver.kill_disk_culprit(&culprit);
             }
         } else if let (Some((directory, _)), None) = (&found, &self.search) {
             // Without a thread, the next check tries again.
-            self.search = driver.runner().find_disk_culprit(directory).ok();
+            self.search = start_search(directory.clone(), self.min_free_bytes, driver.trial_files()).ok();
         }
         let fault = found.map(|(directory, fault)| describe(&directory, fault));
         if fault != self.last_fault {

@@ -10,9 +10,11 @@ mod logs;
 mod monitoring;
 mod removals;
 mod retirement;
+mod tenants;
+mod users;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -25,16 +27,17 @@ use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
-use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
+use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after};
 use dagmar_common::limits::{
-    CACHE_BYTES_DEFAULT, STEP_PROCESSES_DEFAULT, TERMINATION_GRACE_PERIOD,
+    STEP_PROCESSES_DEFAULT
 };
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_common::trace_ids;
+use tenants::Tenants;
+use users::TaskUsers;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, config, host_name, systemd};
-use dagmar_storage::bucket::{AllowedInputs, ObjectUrl};
+use dagmar_storage::bucket::ObjectUrl;
 use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
@@ -48,24 +51,13 @@ use tokio::sync::{oneshot, watch};
 
 use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
-use crate::executor::StepLimits;
-use crate::executor::gpus::GpuOffer;
-use crate::executor::process::ExecutorConfig;
-use crate::run_as::RunAs;
-use crate::stages::{Stages, StorageSettings, single_line};
-use crate::supervisor::{OnDisconnect, SupervisorClient};
-use crate::task::secrets;
-use crate::task::thread_counts;
-use crate::trial_records::{self, Leftovers};
-use crate::{container, resources};
+use crate::resources;
+use crate::run_as::StepRights;
+use crate::stages::single_line;
+use crate::task::secret_grants::SecretGrants;
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
 const FLUSH_INTERVAL: Span = Span::from_millis(200);
-
-/// The socket of the supervisor, for the next daemon.
-const SOCKET: &str = "supervisor";
-/// How long tasks keep running without a daemon before they are killed.
-const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The flags of the worker daemon.
 #[derive(Clone, Debug, clap::Args)]
@@ -96,10 +88,22 @@ pub struct WorkerArguments {
     /// `dagmar token create worker` (needed only once), or the token of a coordinator on this host
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Run steps as this user (name or UID). Switching users requires root [default: `nobody` if
-    /// the worker runs as root]
-    #[arg(long, value_name = "USER", overrides_with = "task_user")]
-    pub task_user: Option<String>,
+    /// Run only the steps of this namespace (repeatable) [default: all if the worker runs as root,
+    /// else `default`]
+    #[arg(id = "namespace", long = "namespace", global = true, value_name = "NAME")]
+    pub namespaces: Vec<Namespace>,
+    /// Run steps as this user (name or UID). Switching users requires root. Write ml:USER to choose
+    /// the user of the namespace ml (repeatable) [default: `nobody` if the worker runs as root]
+    #[arg(long, value_name = "USER", value_parser = users::parse_task_user)]
+    pub task_user: Vec<(Namespace, String)>,
+    /// User and group IDs for namespaces that have no --task-user
+    #[arg(long, value_name = "FIRST-LAST", default_value = users::UIDS_DEFAULT)]
+    #[arg(value_parser = users::parse_uids)]
+    pub namespace_uids: RangeInclusive<u32>,
+    /// Let the steps of a namespace write below this path, if their user can (repeatable). Only for
+    /// clusters with several namespaces
+    #[arg(long, value_name = "NAMESPACE:PATH", value_parser = parse_writable)]
+    pub allow_write: Vec<Granted<PathBuf>>,
     /// Exit after being idle for this long, such as 5m
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub exit_when_idle: Option<Span>,
@@ -130,16 +134,16 @@ pub struct WorkerArguments {
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", value_parser = config::parse_size)]
     pub cache_size: Option<u64>,
     /// Bucket prefix that steps can read as an input, with this worker's credentials, such as
-    /// s3://BUCKET/PREFIX (repeatable) [default: none]
+    /// s3://BUCKET/PREFIX (repeatable). Write ml:URL to grant it to the namespace ml
+    /// [default: none]
     #[arg(long, value_name = "URL", env = "DAGMAR_ALLOW_INPUT", value_delimiter = ',')]
     #[arg(value_parser = parse_allowed_input)]
-    pub allow_input: Vec<ObjectUrl>,
-    /// Let steps read every object that this worker's credentials can read as an input
+    pub allow_input: Vec<Granted<ObjectUrl>>,
+    /// Let all steps read every object that this worker's credentials can read as an input
     #[arg(long)]
     pub allow_any_input: bool,
-    /// Environment variable of the worker that steps can list in `secrets` (repeatable)
-    #[arg(long, value_name = "NAME")]
-    pub secret: Vec<String>,
+    #[command(flatten)]
+    pub secrets: SecretGrants,
     /// Serve /metrics, /healthz and /readyz on this address, such as 0.0.0.0:7430, over plain HTTP
     /// and without authentication [default: none]
     #[arg(long, value_name = "ADDRESS", env = "DAGMAR_METRICS_LISTEN")]
@@ -148,11 +152,21 @@ pub struct WorkerArguments {
     pub log: LogArguments,
 }
 
-fn parse_allowed_input(text: &str) -> Result<ObjectUrl, String> {
-    if text.contains(['*', '?']) {
-        return Err("expected a prefix, without wildcards or a query".to_owned());
-    }
-    ObjectUrl::parse(text).map_err(|error| single_line(&error))
+fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, String> {
+    let parse = |url: &str| {
+        if url.contains(['*', '?']) {
+            return Err(Error::new(Code::Usage, "expected a prefix, without wildcards or a query"));
+        }
+        ObjectUrl::parse(url)
+    };
+    Granted::parse(text, parse).map_err(|error| single_line(&error))
+}
+
+fn parse_writable(text: &str) -> Result<Granted<PathBuf>, Error> {
+    Granted::parse(text, |path| {
+        let path = Some(PathBuf::from(path)).filter(|path| path.is_absolute());
+        path.ok_or_else(|| Error::new(Code::Usage, "expected an absolute path"))
+    })
 }
 
 /// An event that the daemon's loop handles.
@@ -161,7 +175,7 @@ enum DaemonEvent {
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
     /// Runs with these blobs were removed. The reply is true once this worker has no trace of them.
-    RunsRemoved(Vec<Digest>, oneshot::Sender<bool>),
+    RunsRemoved(Namespace, Vec<Digest>, oneshot::Sender<bool>),
     /// Something happened in the executor.
     Wake,
     /// Stops this daemon and leaves its tasks running.
@@ -175,13 +189,17 @@ enum DaemonEvent {
 pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.init();
     install_crypto_provider();
-    let join = arguments.join.unwrap_or_default();
+    let join = arguments.join.clone().unwrap_or_default();
     let endpoints = AddressList::parse(&join)?;
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
     let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
-    let run_as = set_up_task_user(arguments.task_user.as_deref(), &data_dir)?;
+    // Otherwise every process of the same user reads the environment of this one.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
+    StepRights::require();
+    let users = TaskUsers::new(&arguments, &data_dir)?;
     let credentials =
         credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
     let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);
@@ -189,23 +207,21 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let (worker, incarnation) = identity::next_incarnation(&data_dir, &lock, certified)?;
     let lifetime = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
     let (gpus, resources) =
-        resources::with_overrides(arguments.resource.into_iter().chain(lifetime).collect());
-    // Steps find the directory of secrets that systemd gives to this service.
-    let names = arguments.secret.iter().map(String::as_str);
-    let secrets = variables(names.chain([secrets::SYSTEMD_CREDENTIALS_VARIABLE]));
-    for name in &arguments.secret {
-        if !secrets.iter().any(|(known, _)| known == name.as_str()) {
-            tracing::warn!(
-                "`--secret {name}`: the variable is not set in the worker's environment"
-            );
-        }
-    }
-    let labels = secrets::labels(&secrets).into_iter().chain(arguments.label);
-    let limits = StepLimits::set_up(
-        !arguments.no_cgroups,
-        arguments.max_processes,
-        arguments.min_free_space,
-    );
+        resources::with_overrides(arguments.resource.iter().cloned().chain(lifetime).collect());
+    let labels = arguments.secrets.labels().into_iter().chain(arguments.label.clone());
+    let (events, inputs) = unbounded();
+    let namespaces = users.served_namespaces(&arguments.namespaces, NamespaceSet::All)?;
+    let tenants = Tenants {
+        arguments: arguments.clone(),
+        data_dir: data_dir.clone(),
+        users,
+        gpus,
+        endpoints: endpoints.clone(),
+        credentials: credentials.clone(),
+        events: events.clone(),
+    };
+    let unconfined = tenants.parts(&TenantId::Unconfined)?;
+    let limits = unconfined.config.limits.clone().unwrap_or_default();
     let identity = WorkerIdentity {
         worker,
         incarnation,
@@ -217,33 +233,10 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         resources,
         lost_after: arguments.lost_after,
         enforcement: limits.enforcement(),
-        namespaces: NamespaceSet::All,
+        namespaces,
     };
-    let (events, inputs) = unbounded();
-    let waker = events.clone();
-    // Events sent after the end have no reader.
-    let wake = move || waker.send(DaemonEvent::Wake).unwrap_or_default();
-    let store = Box::new(cluster_store::ClusterStore::new(&endpoints, &credentials)?);
-    let settings = StorageSettings {
-        allowed_inputs: if arguments.allow_any_input {
-            AllowedInputs::Any
-        } else {
-            AllowedInputs::Below(arguments.allow_input)
-        },
-        cache_bytes_max: arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT),
-        min_free_bytes: arguments.min_free_space,
-    };
-    let stages = Stages::isolated(&data_dir, store, run_as.clone(), settings, wake.clone())?;
-    let config = ExecutorConfig {
-        secrets,
-        limits: Some(limits),
-        ..executor_config(&data_dir, gpus, run_as)?
-    };
-    let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
-    let mut driver = driver.map_err(|error| {
-        Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
-    })?;
-    let segments = driver.runner().logs().clone();
+    let mut driver = tenants.start_driver(identity.clone(), unconfined)?;
+    let segments = driver.logs().clone();
     let (fault_sender, fault) = watch::channel(String::new());
     let join_config = lease_stream::JoinConfig {
         endpoints,
@@ -301,6 +294,7 @@ impl Daemon {
         loop {
             let now = clock::now();
             if self.health.run_if_due(now.boot, &mut self.driver) {
+self.driver.expire_homes();
                 self.monitor.update(self.observe());
             }
             let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
@@ -321,7 +315,7 @@ impl Daemon {
                         self.driver.disconnected(stream);
                         self.lease_stream.take_if(|(current, _)| *current == stream);
                     }
-                    DaemonEvent::RunsRemoved(blobs, reply) => self.purge(&blobs, reply),
+                    DaemonEvent::RunsRemoved(namespace, blobs, reply) => self.purge(&namespace, &blobs, reply),
                     DaemonEvent::Wake => {}
                     DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
                     DaemonEvent::Detach => {
@@ -335,7 +329,7 @@ impl Daemon {
                     }
                     DaemonEvent::Stop => {
                         systemd::stopping();
-                        self.driver.runner().shut_down();
+                        self.driver.shut_down();
                         return Ok(());
                     }
                 }
@@ -354,15 +348,15 @@ impl Daemon {
                     systemd::stopping();
                     self.return_unstarted(events, &mut outputs)?;
                     tracing::info!("exiting: no steps left to run");
-                    self.driver.runner().shut_down();
+                    self.driver.shut_down();
                     return Ok(());
                 }
             }
         }
     }
 
-    fn purge(&self, blobs: &[Digest], reply: oneshot::Sender<bool>) {
-        let is_purged = self.driver.purge(blobs).unwrap_or_else(|error| {
+    fn purge(&mut self, namespace: &Namespace, blobs: &[Digest], reply: oneshot::Sender<bool>) {
+        let is_purged = self.driver.purge(namespace, blobs).unwrap_or_else(|error| {
             tracing::warn!("cannot delete the files of removed runs: {error}; retrying");
             false
         });
@@ -460,118 +454,13 @@ impl Daemon {
     }
 }
 
-/// Chooses the task user and grants it access to the directories that it needs.
-fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<RunAs>, Error> {
-    // Otherwise every process of the same user reads the environment of this one.
-    let result = set_dumpable_behavior(DumpableBehavior::NotDumpable);
-    result.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
-    let Some(mut run_as) = RunAs::choose(requested, rustix::process::geteuid(), data_dir)? else {
-        tracing::warn!("steps run as the same user as the worker and can read its files");
-        return Ok(None);
-    };
-    let home = data_dir.join("work");
-    create_private_dir(&home)?;
-    let granted = run_as.grant_access(
-        data_dir,
-        &home,
-        &["workspaces", "scratch", "inputs", "python", "tasks"],
-    );
-    granted.map_err(|error| Error::storage("open", data_dir, &error))?;
-    run_as.set_environment(inherited_variables(), &home);
-    run_as.clone().install().map_err(|error| {
-        Error::new(Code::Usage, format!("cannot switch to user `{}`: {error}", run_as.name))
-            .with_help("granting the worker the capabilities CAP_SETUID and CAP_SETGID")
-    })?;
-    Ok(Some(run_as))
-}
-
-/// Tasks get a clean environment, with only those variables of the daemon that programs expect.
-fn inherited_variables() -> Vec<(OsString, OsString)> {
-    const INHERITED: [&str; 28] = [
-        "PATH",
-        "HOME",
-        "USER",
-        "LANG",
-        "LC_ALL",
-        "TZ",
-        "TMPDIR",
-        "DOCKER_HOST",
-        container::ENGINE_VARIABLE,
-        "APPTAINER_CACHEDIR",
-        "APPTAINER_TMPDIR",
-        "http_proxy",
-        "https_proxy",
-        "no_proxy",
-        "HTTP_PROXY",
-        "HTTPS_PROXY",
-        "NO_PROXY",
-        "SSL_CERT_FILE",
-        "SSL_CERT_DIR",
-        "REQUESTS_CA_BUNDLE",
-        "PIP_CERT",
-        // The headers for the collector stay here, since they hold its password.
-        trace_ids::ENDPOINT,
-        trace_ids::TRACES_ENDPOINT,
-        "OTEL_EXPORTER_OTLP_PROTOCOL",
-        "OTEL_SERVICE_NAME",
-        "OTEL_RESOURCE_ATTRIBUTES",
-        "OTEL_TRACES_EXPORTER",
-        "OTEL_SDK_DISABLED",
-    ];
-    let is_thread_count =
-        |(name, _): &(OsString, OsString)| thread_counts::is_variable(name.as_encoded_bytes());
-    let counts = thread_counts::own_environment().filter(is_thread_count);
-    variables(INHERITED).into_iter().chain(counts).collect()
-}
-
-/// The values of those of `names` that are set in this process.
-fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
-    let values = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
-    values.filter_map(|(name, value)| Some((name, value?))).collect()
-}
-
-fn executor_config(
-    data_dir: &Path,
-    gpus: Vec<String>,
-    run_as: Option<RunAs>,
-) -> Result<ExecutorConfig, Error> {
-    let tasks = data_dir.join("work");
-    create_private_dir(&tasks)?;
-    let environment = match &run_as {
-        Some(run_as) => run_as.environment.clone(),
-        None => inherited_variables(),
-    };
-    let on_disconnect =
-        OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };
-    // A step that asks for no GPU sees none, so that no GPU is shared by accident.
-    let default_visible = (!gpus.is_empty()).then(String::new);
-    let gpus = GpuOffer { names: gpus, default_visible };
-    Ok(ExecutorConfig {
-        environment,
-        on_disconnect,
-        gpus,
-        ..ExecutorConfig::in_place(data_dir.to_owned(), tasks)
-    })
-}
-
 /// Ends the tasks that a daemon which no longer runs left in its data directory.
 pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
     prerelease::check_directory(data_dir, [data_dir.join(identity::FILE)])?;
     let _lock = lock_data_dir(data_dir)?;
-    let records = data_dir.join(trial_records::FILE);
-    let leftovers = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
-    let on_disconnect =
-        OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };
-    let Some(mark) = leftovers.mark().cloned() else { return Ok(()) };
-    let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
-        .and_then(|adopted| adopted.adopt(|_| ()));
-    match adopted {
-        Ok(supervisor) => supervisor.shut_down(TERMINATION_GRACE_PERIOD.as_std()),
-        Err(_) => {
-            leftovers.sweep();
-        }
-    }
-    Ok(())
+    let confined = tenants::existing(data_dir).into_iter().map(TenantId::Confined);
+    let mut all = confined.chain([TenantId::Unconfined]);
+    all.try_for_each(|id| tenants::stop_tasks(&tenants::directory(data_dir, &id)))
 }
 
 /// Creates the data directory, private to this user, and returns its canonical path.

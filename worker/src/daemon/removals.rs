@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dagmar_common::namespace::Namespace;
 use crossbeam_channel::Sender;
 use dagmar_client::connection::Connection;
 use dagmar_common::error::{Code, Error};
@@ -68,6 +69,7 @@ impl Removals {
             let removal = removal.map_err(|status| from_status(&status))?.into_inner();
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
+let namespace = Namespace::from_field(&removal.namespace)?;
             let (segments, number) = (self.segments.clone(), removal.sequence);
             let cleaned =
                 tokio::task::spawn_blocking(move || purge_output(&segments, &removal)).await;
@@ -75,7 +77,7 @@ impl Removals {
             if number == 0 {
                 return Ok(true);
             }
-            if !self.purge(blobs).await {
+            if !self.purge(namespace, blobs).await {
                 return Ok(false);
             }
             self.last_applied = number;
@@ -83,10 +85,10 @@ impl Removals {
     }
 
     /// Removes everything except log output. Returns false if some data could not be removed yet.
-    async fn purge(&self, blobs: Vec<Digest>) -> bool {
+    async fn purge(&self, namespace: Namespace, blobs: Vec<Digest>) -> bool {
         let (reply, purged) = oneshot::channel();
         // Without a reply this daemon ends, and the next one asks again.
-        send_event(&self.events, DaemonEvent::RunsRemoved(blobs, reply)).is_ok()
+        send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply)).is_ok()
             && purged.await.unwrap_or(false)
     }
 }

@@ -1,7 +1,9 @@
 //! Finds the step that is filling a disk of its worker. Files are counted only when the disk is
 //! short of space, so steps pay nothing for it otherwise.
 
-use std::fs;
+use std::{fs, io};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -12,14 +14,15 @@ use dagmar_worker_core::{DiskUse, FileSystemStats};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use walkdir::WalkDir;
 
-use crate::run_as;
+use crate::run_as::{self, StepRights};
 
 /// File times come from a clock that lags by up to one timer tick.
 const FILE_CLOCK_LAG_US: i64 = 10_000;
 
 /// The directories of one trial.
 #[derive(Clone)]
-pub(super) struct TrialFiles {
+pub(crate) struct TrialFiles {
+rights: Arc<StepRights>,
     /// Each with the state of its disk at the start.
     directories: Vec<(PathBuf, FileSystemStats)>,
     started_at: WallTime,
@@ -41,9 +44,22 @@ pub fn measure(directory: &Path) -> Option<FileSystemStats> {
     })
 }
 
+/// Starts a thread that looks for the trial that has filled the disk of `directory`.
+pub(crate) fn start_search(
+    directory: PathBuf,
+    min_free_bytes: Option<u64>,
+    trials: Vec<(Fence, TrialFiles)>,
+) -> io::Result<JoinHandle<Option<DiskCulprit>>> {
+    thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
+        let files = trials.iter().map(|(_, files)| files);
+        let (index, message) = find_culprit(&directory, min_free_bytes, files)?;
+        Some(DiskCulprit { fence: trials[index].0, message })
+    })
+}
+
 /// The trial that is to blame if the disk of `directory` is short of space, and its error message.
 /// This visits all files of the trials, and can take long.
-pub(super) fn find_culprit<'a>(
+fn find_culprit<'a>(
     directory: &Path,
     min_free_bytes: Option<u64>,
     trials: impl Iterator<Item = &'a TrialFiles>,
@@ -67,7 +83,7 @@ impl TrialFiles {
             let disk = path.ancestors().find_map(measure).unwrap_or_default();
             (path, disk)
         });
-        TrialFiles { directories: directories.collect(), started_at }
+        TrialFiles { rights: StepRights::current(), directories: directories.collect(), started_at }
     }
 
     /// The error message, if this trial has filled the disk of one of its directories.
@@ -85,6 +101,7 @@ impl TrialFiles {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
         };
         let is_on_device = |path| fs::metadata(path).is_ok_and(|it| it.dev() == device);
+let _entered = self.rights.enter();
         run_as::impersonate(|| {
             let mut total = DiskUse::default();
             for (root, disk) in self.directories.iter().filter(|(path, _)| is_on_device(path)) {

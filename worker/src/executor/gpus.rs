@@ -24,6 +24,8 @@ pub(super) struct GpuAllocator {
     holders: BTreeMap<Fence, Vec<String>>,
     /// The GPUs that resident processes keep between their trials, by pool.
     pools: BTreeMap<u64, Vec<String>>,
+    /// The GPUs that other tenants hold.
+    pub excluded: Vec<String>,
 }
 
 impl GpuAllocator {
@@ -35,7 +37,7 @@ impl GpuAllocator {
     /// process may hold one slightly longer than its lease.
     pub fn allocate(&mut self, fence: Fence, task: &Task) -> bool {
         let count = usize::try_from(amount_of(&task.placement.amounts, GPUS)).unwrap_or(usize::MAX);
-        let held = || self.holders.values().chain(self.pools.values()).flatten();
+        let held = || self.held().chain(&self.excluded);
         let is_allocated = |name: &&String| held().any(|held| held == *name);
         let free = self.offered.names.iter().filter(|name| !is_allocated(name));
         let names: Vec<String> = free.take(count).cloned().collect();
@@ -44,6 +46,10 @@ impl GpuAllocator {
             self.holders.insert(fence, names);
         }
         is_enough
+    }
+
+    pub fn held(&self) -> impl Iterator<Item = &String> {
+        self.holders.values().chain(self.pools.values()).flatten()
     }
 
     /// The same for a trial in a resident process, whose trials all get the same GPUs.

@@ -11,7 +11,6 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Instant;
 
 pub(super) use adopt::restore_running;
@@ -32,14 +31,15 @@ use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
+use crate::task::homes::{RunHome, RunHomes};
 use super::command_line::{CommandLine, command_line};
-use super::disk_use::DiskCulprit;
+use super::disk_use::{DiskCulprit, TrialFiles};
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::residents::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
-use super::{TaskLaunch, disk_use, exit_recovery};
+use super::{TaskLaunch, exit_recovery};
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
@@ -67,6 +67,7 @@ pub struct TrialRunner {
     /// Locked after `shared`.
     residents: Arc<Mutex<Residents>>,
     attempts: Option<Attempts>,
+homes: Option<Arc<RunHomes>>,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
@@ -172,6 +173,7 @@ impl TrialRunner {
             secret_caches: config.secret_caches.clone(),
             residents: config.residents.clone(),
             attempts: config.attempts.clone(),
+homes: config.homes.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
@@ -315,7 +317,10 @@ impl TrialRunner {
         let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
         let attempt = attempt.transpose().map_err(write_failed)?;
         self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
-        let variables = &line.variables(&start.task, &self.environment, &secrets.variables);
+let home = self.acquire_home(start)?;
+let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
+let found = [&home_variables[..], &secrets.variables].concat();
+        let variables = &line.variables(&start.task, &self.environment, &found);
         let (pool, pending) = (self.residents().pool_of(fence), &mut trials.pending_requests);
         let prepared = match pool {
             Some(_) => trials.environments.prepare_resident(start, variables, pending),
@@ -336,7 +341,8 @@ impl TrialRunner {
         // The tracer would miss what a warm interpreter has imported.
         let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
         let fork = (may_fork && pool.is_none()).then(|| {
-            trials.cold_steps.request_fork(python, start, project_dir, &mut additions, spawns)
+            let home = &home_variables;
+trials.cold_steps.request_fork(python, start, project_dir, home, &mut additions, spawns)
         });
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = publishes(start, workspace.as_ref(), &output)?;
@@ -373,9 +379,15 @@ impl TrialRunner {
             publishes,
             workspace,
             attempt,
+home,
         };
         trials.running.insert(fence, running);
         Ok(())
+    }
+
+    fn acquire_home(&self, start: &StartTrial) -> Result<Option<Arc<RunHome>>, StartRefusal> {
+        let home = self.homes.as_ref().map(|homes| homes.acquire(start.name.run)).transpose();
+        home.map_err(|error| StartRefusal::write_failed("the home directories", &error))
     }
 
     /// Starts to record a trial's environment, and points editable packages to its project.
@@ -482,32 +494,19 @@ impl TrialRunner {
         self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
     }
 
-    /// Starts a thread that looks for the trial that has filled the disk of `directory`.
-    pub fn find_disk_culprit(
-        &self,
-        directory: &Path,
-    ) -> io::Result<JoinHandle<Option<DiskCulprit>>> {
-        let min_free_bytes = self.shared.limits.as_ref().and_then(|limits| limits.min_free_bytes);
+    /// Where the running trials write.
+    pub(crate) fn trial_files(&self) -> Vec<(Fence, TrialFiles)> {
         let trials = self.shared.trials();
-        let files =
-            trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files.clone()?)));
-        let ((fences, files), directory): ((Vec<_>, Vec<_>), _) =
-            (files.unzip(), directory.to_owned());
-        let search = move || {
-            let (index, message) =
-                disk_use::find_culprit(&directory, min_free_bytes, files.iter())?;
-            Some(DiskCulprit { fence: fences[index], message })
-        };
-        std::thread::Builder::new().name("disk-use".to_owned()).spawn(search)
+        trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files.clone()?))).collect()
     }
 
     /// Kills a trial for filling the disk, unless it has ended. It fails.
-    pub fn kill_disk_culprit(&self, DiskCulprit { fence, message }: DiskCulprit) {
-        match self.shared.trials().running.get_mut(&fence) {
-            Some(running) => running.disk_fault = Some(message),
+    pub fn kill_disk_culprit(&self, DiskCulprit { fence, message }: &DiskCulprit) {
+        match self.shared.trials().running.get_mut(fence) {
+            Some(running) => running.disk_fault = Some(message.clone()),
             None => return,
         }
-        self.kill(&[fence]);
+        self.kill(&[*fence]);
     }
 
     /// Recalls trials that have not started.

@@ -164,12 +164,32 @@ impl Residents {
                 if of_pools.fold(of_trials, u64::saturating_add) <= amount_of(&self.totals, name) {
                     break;
                 }
-                let pools = self.groups.values().filter(|it| held(it) > 0).flat_map(|it| &it.pools);
-                let idle = pools.filter(|pool| pool.trials == 0);
-                let Some(oldest) = idle.map(|pool| pool.last_used).min() else { break };
-                self.release_idle(|_, _, pool| pool.last_used == oldest);
+                if !self.release_oldest_holder(name) {
+                    break;
+                }
             }
         }
+    }
+
+    /// How much of a resource the idle processes hold.
+    pub fn idle_amount(&self, resource: &str) -> u64 {
+        self.idle_holders(resource).map(|(_, amount)| amount).fold(0, u64::saturating_add)
+    }
+
+    /// Releases the least recently used idle pool that holds a resource; false if there is none.
+    pub fn release_oldest_holder(&mut self, resource: &str) -> bool {
+        let oldest = self.idle_holders(resource).map(|(pool, _)| pool.last_used).min();
+        let Some(oldest) = oldest else { return false };
+        self.release_idle(|_, _, pool| pool.last_used == oldest);
+        true
+    }
+
+    fn idle_holders(&self, resource: &str) -> impl Iterator<Item = (&Pool, u64)> {
+        self.groups.values().flat_map(move |group| {
+            let amount = amount_of(&group.amounts, resource);
+            let idle = group.pools.iter().filter(move |pool| amount > 0 && pool.trials == 0);
+            idle.map(move |pool| (pool, amount))
+        })
     }
 
     /// Takes the pools that the supervisor has to release.

@@ -16,6 +16,8 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
+use crate::task::homes::RunHome;
+use crate::run_as;
 use super::StepLimits;
 use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
@@ -113,6 +115,8 @@ pub(super) struct RunningTrial {
     /// Removed with this value, however the trial ends.
     pub(super) workspace: Option<Workspace>,
     pub(super) attempt: Option<Arc<Attempt>>,
+    /// The home of its run, which stays as long as this value.
+    pub(super) home: Option<Arc<RunHome>>,
 }
 
 impl RunningTrial {
@@ -125,7 +129,8 @@ impl RunningTrial {
     pub(super) fn set_started(&mut self, at: WallTime, is_limited: bool) {
         let workspace = self.workspace.iter().map(|workspace| workspace.path().to_owned());
         let scratch = self.attempt.iter().map(|attempt| attempt.scratch.clone());
-        self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch), at));
+let home = self.home.iter().map(|home| home.path().to_owned());
+        self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
         self.started_at = Some(at);
     }
 
@@ -143,7 +148,8 @@ impl Shared {
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
         let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, oom, limits });
         let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
-        if let Err(error) = spawn_thread("metrics", move || follow_metrics(&weak, &logs)) {
+        let work = run_as::inherit(move || follow_metrics(&weak, &logs));
+if let Err(error) = spawn_thread("metrics", work) {
             tracing::warn!("metrics will appear only when their steps end: {error}");
         }
         shared

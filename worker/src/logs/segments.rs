@@ -308,7 +308,8 @@ impl Inner {
             let mut end = 0;
             let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
                 end = range.end;
-                let Some(attempt) = self.attempts.get_mut(&fence) else { return };
+let attempt = self.attempts.get_mut(&fence).filter(|_| fences.contains(&fence));
+                let Some(attempt) = attempt else { return };
                 attempt.segment = Some(number);
                 let (offset, length) = (range.start, (range.end - range.start) as u32);
                 attempt.chunks.push(StoredChunk { offset, length, output: payload.output });
@@ -318,7 +319,10 @@ impl Inner {
             visited.map_err(io::Error::other)?;
             let attempts = self.attempts.values().filter(|attempt| attempt.segment == Some(number));
             let attempts = attempts.count();
-            if attempts > 0 {
+            if let Some(segment) = self.open.get_mut(&number) {
+                // The attempts of another tenant have been resumed there.
+                segment.attempts = attempts;
+            } else if attempts > 0 {
                 let path = segment_path(&self.directory, number);
                 let file = File::options().read(true).write(true).open(path)?;
                 // The earlier daemon may have died within a write.

@@ -28,7 +28,7 @@ use super::catalog_get::parse_pattern;
 use super::catalog_put::{OutputWriter, PutSource};
 use super::matches::{Match, Matches};
 use super::workspaces::{Workspaces, is_staging_failure};
-use super::{stage_thread, task_directory};
+use super::{spawn_stage_thread, task_directory};
 use crate::run_as;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -245,7 +245,7 @@ pub fn start_checkpoint_thread(
             workspaces.checkpoint_all();
         }
     };
-    stage_thread("progress").spawn(work).map(|_| ())
+    spawn_stage_thread("progress", work).map(|_| ())
 }
 
 /// Stores the checkpoint of a task that ran in its project directory. Returns the root of its tree,

@@ -10,6 +10,7 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::code_snapshot;
 use dagmar_supervisor::sync::lock;
 
+use crate::run_as;
 use super::project_copy::ProjectCopy;
 use super::workspaces::Workspaces;
 use crate::remove_dir::remove_all;
@@ -86,7 +87,7 @@ impl Workspaces {
     /// Keeps the copy of an ended trial for the next one, or removes it.
     pub fn recycle(&self, mut copy: ProjectCopy) {
         // Root must not write where steps of another user can put links in its way.
-        let is_reusable = self.run_as.is_none()
+        let is_reusable = run_as::current().is_none()
             && !self.is_detached()
             && copy.restore()
             // The removal of a local run's directory would miss a new name.

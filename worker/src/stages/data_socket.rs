@@ -31,7 +31,7 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::attempts::Attempt;
-use super::jobs::stage_thread;
+use super::jobs::spawn_stage_thread;
 use super::project_modules::{DeletedModule, ModuleSource};
 use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
 use crate::run_as;
@@ -93,7 +93,7 @@ impl DataSocket {
         let mode = if run_as::current().is_some() { 0o660 } else { 0o600 };
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
         let incoming = listener.try_clone()?;
-        stage_thread("data").spawn(move || accept(&incoming, key, &workspaces))?;
+        spawn_stage_thread("data", move || accept(&incoming, key, &workspaces))?;
         Ok(DataSocket { path, key, listener })
     }
 
@@ -141,7 +141,7 @@ fn accept(listener: &UnixListener, key: Key, workspaces: &Weak<Workspaces>) {
             Ok((stream, _)) => {
                 let Some(workspaces) = workspaces.upgrade() else { return };
                 // If a connection ends early, its client makes another.
-                drop(stage_thread("data").spawn(move || serve(&workspaces, key, &stream)));
+                drop(spawn_stage_thread("data", move || serve(&workspaces, key, &stream)));
             }
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => return,
             Err(_) => std::thread::sleep(RETRY_DELAY),

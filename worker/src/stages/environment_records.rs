@@ -18,6 +18,7 @@ use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
 use tracing::{debug, warn};
 
+use crate::run_as;
 use super::workspaces::Workspaces;
 use super::{Attempt, Attempts};
 use crate::host_environment::{EnvironmentSource, StepLocation, Watched};
@@ -107,7 +108,8 @@ impl Attempts {
         let recording = attempt.environment.get_or_init(|| new(&key.1)).clone();
         recordings.insert(key, recording.clone());
         let workspaces = workspaces.clone();
-        if let Err(error) = spawn_thread("environment", move || workspaces.complete(&recording)) {
+        let work = run_as::inherit(move || workspaces.complete(&recording));
+if let Err(error) = spawn_thread("environment", work) {
             debug!("{error}; recording the environment when the step has ended");
         }
     }

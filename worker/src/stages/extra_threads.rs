@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::jobs::{Job, JobResult, run_job, stage_thread};
+use super::jobs::{Job, JobResult, run_job, spawn_stage_thread};
 use super::workspaces::Workspaces;
 
 /// A thread is added when jobs wait and none has started for this long.
@@ -64,6 +64,6 @@ impl OverflowThreads {
             }
         };
         // If no thread can start now, the next check tries again.
-        self.threads.extend(stage_thread("stages").spawn(work));
+        self.threads.extend(spawn_stage_thread("stages", work));
     }
 }

@@ -13,12 +13,14 @@ use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::default_min_free_bytes;
 use tracing::warn;
 
+use crate::task::secret_grants::HostSecrets;
 use super::workspaces::Workspaces;
 
 /// What a worker may read, and how much of its disk it may use.
 #[derive(Clone, Debug)]
 pub struct StorageSettings {
     pub allowed_inputs: AllowedInputs,
+    pub secrets: HostSecrets,
     pub cache_bytes_max: u64,
     /// Inputs leave this much free; None for the default, which depends on the disk.
     pub min_free_bytes: Option<u64>,
@@ -29,6 +31,7 @@ impl StorageSettings {
     pub fn single_user() -> StorageSettings {
         StorageSettings {
             allowed_inputs: AllowedInputs::Any,
+secrets: HostSecrets::default(),
             cache_bytes_max: CACHE_BYTES_DEFAULT,
             min_free_bytes: Some(0),
         }

@@ -1,5 +1,7 @@
 //! The jobs of the stages, and the loop of the threads that run them.
 
+use std::thread::{self, JoinHandle};
+use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use tracing::warn;
 
+use crate::run_as;
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
 use super::workspaces::{PreparedWorkspace, Workspaces, trial_of};
@@ -28,6 +31,8 @@ pub(super) enum Job {
     },
     /// Removes a scratch directory, or a workspace unless it is a copy that can serve another trial.
     Remove(PathBuf, Option<Box<ProjectCopy>>),
+    /// Applies a new limit of the caches.
+    ResizeCaches,
 }
 
 pub(super) enum JobResult {
@@ -49,9 +54,9 @@ impl JobResult {
     }
 }
 
-/// A thread that can search a workspace recursively, down to the longest path that Linux allows.
-pub(super) fn stage_thread(name: &str) -> std::thread::Builder {
-    std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
+/// Starts a thread that can search a workspace recursively, down to the longest possible path.
+pub(super) fn spawn_stage_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).stack_size(16 << 20).spawn(run_as::inherit(work))
 }
 
 /// The loop of a stage thread.
@@ -93,6 +98,12 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             }
             if let Some(fence) = trial_of(&path) {
                 workspaces.remove(&workspaces.checkpoint_dir(fence));
+            }
+            None
+        }
+        Job::ResizeCaches => {
+            if let Err(error) = workspaces.resize_caches() {
+                warn!("cannot evict files: {error}");
             }
             None
         }

@@ -52,7 +52,7 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
 pub use fetching::StorageSettings;
-use jobs::{Job, JobResult, serve, stage_thread};
+use jobs::{Job, JobResult, serve, spawn_stage_thread};
 use project_copy::ProjectCopy;
 pub use project_modules::InPlaceSnapshot;
 use project_modules::ProjectModules;
@@ -62,10 +62,13 @@ pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
 pub use workspaces::{error_text, is_staging_failure, is_transient, single_line};
 
+use crate::task::homes::HOMES_DIR;
 use crate::path_locks::PathLocks;
-use crate::run_as::RunAs;
 use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
+
+/// The directories of a daemon in which its steps find their files.
+pub const STEP_DIRS: [&str; 6] = ["workspaces", "scratch", "inputs", "tasks", "python", HOMES_DIR];
 
 /// Publishing that takes longer than this is reported to users.
 const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
@@ -197,14 +200,13 @@ impl Stages {
     pub fn isolated(
         data_dir: &Path,
         remote: Box<dyn RemoteStore>,
-        run_as: Option<RunAs>,
         settings: StorageSettings,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
         let blobs = data_dir.join("blobs");
-        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, run_as, settings)?, wake))
+        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, settings)?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
@@ -269,10 +271,24 @@ impl Stages {
             }
         }
         if let Some(scratch) = self.workspaces.attempts.release(fence) {
-            self.start_threads()?;
-            let _ = self.jobs.send(Job::Remove(scratch, None));
+            self.remove_later(scratch)?;
         }
         Ok(())
+    }
+
+    /// Removes a directory on another thread.
+    pub fn remove_later(&mut self, path: PathBuf) -> io::Result<()> {
+        let _ = self.jobs.send(Job::Remove(path, None));
+        self.start_threads()
+    }
+
+    /// Changes the limit of the caches. What exceeds it is evicted on another thread.
+    pub fn resize_caches(&mut self, bytes_max: u64) -> io::Result<()> {
+        if self.workspaces.cache_bytes_max.swap(bytes_max, Ordering::Relaxed) == bytes_max {
+            return Ok(());
+        }
+        let _ = self.jobs.send(Job::ResizeCaches);
+        self.start_threads()
     }
 
     /// Leaves everything to the next daemon.
@@ -418,7 +434,7 @@ impl Stages {
                 let (workspaces, wake) = (self.workspaces.clone(), self.wake.clone());
                 let (job_queue, results) = (job_queue.clone(), results.clone());
                 let work = move || serve(&workspaces, &job_queue, &results, &*wake);
-                stage_thread("stages").spawn(work)?;
+                spawn_stage_thread("stages", work)?;
             }
             self.overflow = Some(OverflowThreads::new(job_queue, results));
         }

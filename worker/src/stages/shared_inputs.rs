@@ -58,7 +58,7 @@ type FileTime = (i64, i64);
 
 pub struct SharedInputs {
     root: PathBuf,
-    bytes_max: u64,
+    bytes_max: AtomicU64,
     /// Read from disk on first use.
     index: OnceLock<Mutex<Index>>,
 }
@@ -105,7 +105,17 @@ pub struct InputGuard {
 
 impl SharedInputs {
     pub fn new(root: PathBuf, bytes_max: u64) -> Self {
-        SharedInputs { root, bytes_max, index: OnceLock::new() }
+        SharedInputs { root, bytes_max: bytes_max.into(), index: OnceLock::new() }
+    }
+
+    /// Changes the limit, and evicts what exceeds it.
+    pub fn resize(&self, bytes_max: u64) {
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.evict_while(|index, _| index.bytes > bytes_max);
+    }
+
+    fn bytes_max(&self) -> u64 {
+        self.bytes_max.load(Ordering::Relaxed)
     }
 
     /// Where steps find a file or directory. None for an object.
@@ -190,7 +200,7 @@ impl SharedInputs {
         let input = Arc::new(Input { directory, bytes, state: Mutex::default() });
         index.inputs.insert(key, input.clone());
         // The size is only a claim so far, and must not evict everything.
-        let is_full = index.bytes > self.bytes_max || index.inputs.len() > INPUTS_MAX;
+        let is_full = index.bytes > self.bytes_max() || index.inputs.len() > INPUTS_MAX;
         index.bytes = index.bytes.saturating_add(bytes);
         drop(index);
         if is_full {
@@ -202,7 +212,7 @@ impl SharedInputs {
     /// Evicts a little more than necessary, so that not every new input sorts the index.
     fn shrink(&self) {
         self.evict_while(|index, _| {
-            index.bytes > self.bytes_max / 10 * 9 || index.inputs.len() > INPUTS_MAX / 10 * 9
+            index.bytes > self.bytes_max() / 10 * 9 || index.inputs.len() > INPUTS_MAX / 10 * 9
         });
     }
 
@@ -264,7 +274,7 @@ impl Workspaces {
         state.last_used = Some(SystemTime::now());
         let generation = state.generation;
         drop(state);
-        if is_new && inputs.index().bytes > inputs.bytes_max {
+        if is_new && inputs.index().bytes > inputs.bytes_max() {
             inputs.shrink();
         }
         Ok(Some(InputGuard { reference: reference.clone(), path, input, generation }))

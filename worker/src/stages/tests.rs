@@ -68,7 +68,6 @@ impl Fixture {
         let stages = Stages::isolated(
             directory.path(),
             Box::new(remote.clone()),
-            None,
             StorageSettings::single_user(),
             wake,
         )
@@ -195,7 +194,6 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     let mut stages = Stages::isolated(
         directory.path(),
         Box::new(MemoryStore::default()),
-        None,
         StorageSettings::single_user(),
         || {},
     )

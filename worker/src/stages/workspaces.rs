@@ -41,7 +41,7 @@ use super::{
     task_directory, unstored_files,
 };
 use crate::remove_dir::remove_all;
-use crate::run_as::{self, RunAs};
+use crate::run_as;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::mask_value;
 use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
@@ -79,7 +79,7 @@ pub struct Workspaces {
     /// None: the local store is the only one, and trials without a project run in place.
     pub(super) remote: Option<Box<dyn RemoteStore>>,
     /// The limit of the local store, if it is a cache.
-    pub(super) cache_bytes_max: u64,
+    pub(super) cache_bytes_max: AtomicU64,
     pub(super) min_free_bytes: Option<u64>,
     pub(super) replays: super::replay::Replays,
     pub(super) buckets: BucketReader,
@@ -88,8 +88,6 @@ pub struct Workspaces {
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
     pub(super) recordings: Recordings,
-    /// The owner of prepared workspaces, if that is not the user of this process.
-    pub(super) run_as: Option<RunAs>,
     projects: Mutex<HashMap<Digest, Project>>,
     pub secret_caches: Arc<SecretCaches>,
     pub(super) jobs_started: AtomicU64,
@@ -116,7 +114,7 @@ impl Workspaces {
             blobs: blobs.to_owned(),
             store: OnceLock::new(),
             remote: None,
-            cache_bytes_max: settings.cache_bytes_max,
+            cache_bytes_max: settings.cache_bytes_max.into(),
             min_free_bytes: settings.min_free_bytes,
             replays: Default::default(),
             buckets: BucketReader::new(settings.allowed_inputs),
@@ -128,9 +126,8 @@ impl Workspaces {
                 settings.cache_bytes_max,
             ),
             recordings: Recordings::default(),
-            run_as: None,
             projects: Mutex::default(),
-            secret_caches: Arc::default(),
+            secret_caches: Arc::new(SecretCaches::new(settings.secrets)),
             jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
             copy_pool: CopyPool::new(),
@@ -144,11 +141,10 @@ impl Workspaces {
         workspaces: &Path,
         blobs: &Path,
         remote: Box<dyn RemoteStore>,
-        run_as: Option<RunAs>,
         settings: StorageSettings,
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
-        let workspaces = Workspaces { remote: Some(remote), run_as, ..workspaces };
+        let workspaces = Workspaces { remote: Some(remote), ..workspaces };
         workspaces.store()?;
         Ok(workspaces)
     }
@@ -211,7 +207,7 @@ impl Workspaces {
         }
         let opened = match self.remote {
             None => BlobStore::open(&self.blobs)?,
-            Some(_) => BlobStore::open_cache(&self.blobs, self.cache_bytes_max)?,
+            Some(_) => BlobStore::open_cache(&self.blobs, self.cache_bytes_max.load(Ordering::Relaxed))?,
         };
         Ok(self.store.get_or_init(|| opened))
     }
@@ -240,7 +236,7 @@ impl Workspaces {
         let created = created.and_then(|copy| {
             self.get_inputs(start, &path)?;
             self.restore_checkpoint(start, &path)?;
-            if let Some(run_as) = &self.run_as {
+            if let Some(run_as) = run_as::current() {
                 let chowned = run_as.chown_tree(&path);
                 chowned.map_err(|error| Error::storage("give", &path, &error))?;
             }
@@ -454,6 +450,13 @@ impl Workspaces {
         self.inputs.evict(u64::MAX);
         let store = self.store()?;
         if is_idle { store.remove(blobs).map(|()| true) } else { store.remove_unused(blobs) }
+    }
+
+    pub(super) fn resize_caches(&self) -> Result<(), Error> {
+        let bytes_max = self.cache_bytes_max.load(Ordering::Relaxed);
+        lock(&self.projects).clear();
+        self.inputs.resize(bytes_max);
+        self.store()?.resize(bytes_max)
     }
 
     pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {

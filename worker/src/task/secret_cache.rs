@@ -14,6 +14,7 @@ use dagmar_common::lease::StartTrial;
 use dagmar_integrations::secrets::{self, SecretLookup};
 use dagmar_supervisor::sync::lock;
 
+use super::secret_grants::HostSecrets;
 use crate::run_as;
 
 pub const SECRET_FAILURES: &str = "dagmar_worker_secret_failures_total";
@@ -26,9 +27,12 @@ const CACHES_MAX: usize = 4_096;
 /// The variables that a command for secrets gets: those of steps, and those that steps can name.
 type Variables = [(OsString, OsString)];
 
-/// The secret caches of a worker: one for each distinct workspace content in which commands run.
+/// The secret caches of a tenant: one for each distinct workspace content in which commands run.
 #[derive(Debug, Default)]
-pub struct SecretCaches(Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>);
+pub struct SecretCaches {
+host: Arc<HostSecrets>,
+caches: Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>,
+}
 
 /// Everything about a trial that a command can see. Variables are the same for all trials of a
 /// worker, and each cache distinguishes sources by all of their settings.
@@ -41,13 +45,18 @@ enum SecretCacheKey {
 }
 
 impl SecretCaches {
+pub fn new(host: HostSecrets) -> SecretCaches {
+SecretCaches { host: Arc::new(host), caches: Mutex::default() }
+}
+
     /// The cache that is valid for this trial.
     pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
+let new = || Arc::new(SecretCache { host: self.host.clone(), by_source: Mutex::default() });
         if !start.task.secrets.all().any(|(source, _)| source.is_external()) {
-            return Arc::default();
+            return new();
         }
         let key = SecretCacheKey::of(start);
-        let mut caches = lock(&self.0);
+        let mut caches = lock(&self.caches);
         if caches.len() >= CACHES_MAX
             && !caches.contains_key(&key)
             && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
@@ -55,7 +64,7 @@ impl SecretCaches {
             caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
         let (last_used, secret_cache) =
-            caches.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
+            caches.entry(key).or_insert_with(|| (Instant::now(), new()));
         *last_used = Instant::now();
         secret_cache.clone()
     }
@@ -81,6 +90,7 @@ impl SecretCacheKey {
 /// The cached secrets of all sources for one project.
 #[derive(Debug, Default)]
 pub struct SecretCache {
+pub(super) host: Arc<HostSecrets>,
     by_source: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
 }
 
@@ -124,6 +134,9 @@ impl SecretCache {
 
     /// The cached lookup of a secret; None if it was never fetched.
     pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
+        if let Err(reason) = self.host.check_fetch(source, name) {
+            return Some(Err(reason));
+        }
         Some(lock(&self.by_source).get(source)?.get(name)?.lookup.clone())
     }
 
@@ -139,7 +152,7 @@ impl SecretCache {
             let is_fresh = cached.is_some_and(|cached| {
                 cached.fetched_at.elapsed() < TTL && (is_optional || cached.lookup.is_ok())
             });
-            if !is_fresh {
+            if !is_fresh && self.host.check_fetch(source, name).is_ok() {
                 to_fetch.entry(source).or_default().push(name);
             }
         }

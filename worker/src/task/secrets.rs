@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::{SecretLocation, SecretSource, Task};
+use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::python_objects;
@@ -16,6 +16,7 @@ use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::PackedStrings;
 use serde_json::Value as Json;
 
+use super::secret_grants::HostSecrets;
 use super::secret_cache::SecretCache;
 use crate::{run_as, untrusted_files};
 
@@ -23,8 +24,6 @@ use crate::{run_as, untrusted_files};
 pub const SYSTEMD_CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 /// The directory of secrets in containers.
 const DEFAULT_SECRETS_DIR: &str = "/run/secrets";
-/// How many files of such a directory a worker advertises.
-const FILES_MAX: usize = 1_000;
 
 /// Shorter texts in a secret that is a JSON object are not masked: they can be ordinary words.
 const JSON_STRING_LENGTH_MIN: usize = 8;
@@ -70,19 +69,8 @@ impl TaskSecrets {
     }
 }
 
-/// The labels of a worker whose owner gave it these variables: one for each of them, and for each
-/// file in its directory of secrets.
-pub fn labels(variables: &[(OsString, OsString)]) -> Vec<(String, String)> {
-    let files = fs::read_dir(host_secrets_dir(variables)).into_iter().flatten().flatten();
-    let files = files.filter(|file| file.path().is_file()).take(FILES_MAX);
-    let files = files.map(|file| (SecretLocation::File, file.file_name()));
-    let variables = variables.iter().filter(|(name, _)| name != SYSTEMD_CREDENTIALS_VARIABLE);
-    let variables = variables.map(|(name, _)| (SecretLocation::Variable, name.clone()));
-    variables.chain(files).filter_map(|(location, name)| location.label(name.to_str()?)).collect()
-}
-
 /// The directory in which the owner of this machine keeps a file for each secret.
-fn host_secrets_dir(variables: &[(OsString, OsString)]) -> PathBuf {
+pub(super) fn host_secrets_dir(variables: &[(OsString, OsString)]) -> PathBuf {
     variable(variables, SYSTEMD_CREDENTIALS_VARIABLE)
         .map_or(DEFAULT_SECRETS_DIR.into(), PathBuf::from)
 }
@@ -196,7 +184,7 @@ enum OpenSource<'a> {
     /// A file as the pipeline names it, and its values if it could be read.
     Dotenv(&'a str, Option<dotenv::Values>),
     /// A directory with a file for each secret. The owner of this machine has filled it.
-    HostFiles(PathBuf),
+    HostFiles(PathBuf, &'a HostSecrets),
     /// Such a directory that the pipeline names.
     NamedFiles(PathBuf),
     /// A command or service, whose secrets were fetched earlier.
@@ -223,7 +211,7 @@ impl<'a> OpenSource<'a> {
                 OpenSource::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
             }
             SecretSource::Files { folder: dir } if dir.is_empty() => {
-                OpenSource::HostFiles(host_secrets_dir(variables))
+                OpenSource::HostFiles(host_secrets_dir(variables), &secret_cache.host)
             }
             SecretSource::Files { folder: dir } => OpenSource::NamedFiles(path(dir)),
             SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. } => {
@@ -235,7 +223,7 @@ impl<'a> OpenSource<'a> {
     fn find(&self, name: &str) -> Option<Vec<u8>> {
         // A path would lead out of the directory of secrets.
         let is_path = name.contains('/') || name.starts_with('.');
-        if is_path && matches!(self, OpenSource::HostFiles(_) | OpenSource::NamedFiles(..)) {
+        if is_path && matches!(self, OpenSource::HostFiles(..) | OpenSource::NamedFiles(..)) {
             return None;
         }
         match self {
@@ -246,7 +234,8 @@ impl<'a> OpenSource<'a> {
             OpenSource::Dotenv(_, values) => {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
-            OpenSource::HostFiles(dir) => {
+            OpenSource::HostFiles(_, host) if !host.has_file(name) => None,
+OpenSource::HostFiles(dir, _) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
                 let file = dagmar_storage::regular_file::open(&dir.join(name)).ok()?;
@@ -274,7 +263,7 @@ impl<'a> OpenSource<'a> {
                 Some(Err(error)) => format!("the value in `{path}` {error}"),
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
-            OpenSource::HostFiles(dir) => format!("file {} not found", dir.join(name).display()),
+            OpenSource::HostFiles(dir, _) => format!("file {} not found", dir.join(name).display()),
             OpenSource::NamedFiles(dir) => {
                 format!("file {} not found or not readable by steps", dir.join(name).display())
             }

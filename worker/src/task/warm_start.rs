@@ -41,6 +41,7 @@ impl ColdSteps {
         (python, environment): (&PythonSdk, Option<&VirtualEnvironment>),
         start: &StartTrial,
         (project, is_copy): (&Path, bool),
+        home: &[(String, Vec<u8>)],
         additions: &mut PackedStrings,
         batch: &mut RequestBatch,
     ) -> Option<StepKey> {
@@ -91,6 +92,10 @@ impl ColdSteps {
         argv.push(file.as_os_str().as_bytes());
         argv.push(shared_project);
         additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
+        // Preloaded modules remember these, so runs with their own homes share no server.
+        for (name, value) in home {
+changes.push_entry(name, value);
+}
         batch.push(&Request::Fork {
             fence: start.fence.0,
             environment: BASE_ID,

@@ -1,7 +1,6 @@
 //! Leftovers of an earlier daemon: read from its records, and killed before new trials start.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -155,8 +154,7 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
         return Vec::new();
     }
     // The supervisor has reported this pid, and steps can take over a process of their own user.
-    let owner = fs::metadata(format!("/proc/{}", process.pid)).map(|metadata| metadata.uid());
-    if run_as::current().is_some_and(|user| owner.ok() != Some(user.uid)) {
+    if !run_as::may_own_process(process.pid) {
         return Vec::new();
     }
     let all_pids = procfs::all_pids().filter_map(procfs::stat);

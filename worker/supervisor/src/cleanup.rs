@@ -179,15 +179,15 @@ impl Supervisor {
         let groups: HashSet<u32> =
             self.tasks.iter().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
         for root in roots {
-            let members: Vec<ProcessStat> =
-                procfs::tree(root).into_iter().filter_map(procfs::stat).collect();
-            let in_running_group = members.iter().any(|stat| groups.contains(&stat.group));
+            // With `hidepid`, a process that is not dumpable has a pid and nothing else.
+let members = procfs::tree(root);
+            let in_running_group = members.iter().copied().filter_map(procfs::stat).any(|stat| groups.contains(&stat.group));
             let ended = match self.fence_of(root) {
                 Some(fence) => !self.tasks.iter().any(|task| task.marked_fence() == fence),
                 None => self.tasks.iter().next().is_none(),
             };
             if ended && !in_running_group {
-                members.iter().for_each(|member| procfs::kill(member.pid));
+                members.into_iter().for_each(procfs::kill);
             }
         }
     }

@@ -32,6 +32,8 @@ pub struct Layout {
     pub state: Option<PathBuf>,
     /// A directory around the project that is not private either, although it lies in one that is.
     pub fresh_directory: Option<PathBuf>,
+    /// The private directory with the homes of runs, where other steps may have left files.
+    pub homes: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -83,7 +85,12 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         if !path.as_path().starts_with(&layout.project) && access.module.take().is_some() {
             access.seen = Seen::Content;
         }
-        if layout.is_private(path.as_path()) {
+        if layout.homes.as_ref().is_some_and(|homes| path.as_path().starts_with(homes)) {
+            if access.seen == Seen::Content && matches!(access.before, Found::File { .. }) {
+                let reason = format!("it read {path}, which another step left in HOME or TMPDIR");
+                observed.doubts.push(Doubt::NotTraced(reason));
+            }
+        } else if layout.is_private(path.as_path()) {
             observed
                 .private_reads
                 .extend((access.seen == Seen::Content).then(|| path.as_path().into()));

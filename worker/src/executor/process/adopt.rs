@@ -31,12 +31,12 @@ impl TrialRunner {
     /// Takes over the supervisor of an earlier daemon with all that runs there. If it is gone, what
     /// is left of its processes is killed, and a new supervisor is started.
     pub fn adopt_or_start(
+logs: Arc<LogStore>,
         config: &ExecutorConfig,
         cpu_millis: u32,
         stages: &Stages,
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
-        let logs = Arc::new(LogStore::open(&config.root.join("logs"))?);
         let leftovers = Leftovers::read(&config.root.join(trial_records::FILE))?;
         let mark = leftovers.mark().cloned();
         let adoptable =
@@ -199,6 +199,7 @@ pub(in crate::executor) fn restore_running(
         }),
         workspace,
         attempt,
+home: config.homes.as_ref().zip(start).and_then(|(all, it)| all.acquire(it.name.run).ok()),
     }
 }
 

@@ -10,6 +10,7 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
+use crate::task::homes::RunHomes;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::residents::Residents;
 use crate::executor::{StepLimits, exit_recovery};
@@ -48,6 +49,8 @@ pub struct ExecutorConfig {
     pub shared_python: Option<PathBuf>,
     /// Gives trials their scratch directories and their data. None: they have neither.
     pub attempts: Option<Attempts>,
+    /// None: tasks inherit `HOME` and `TMPDIR`.
+    pub homes: Option<Arc<RunHomes>>,
     /// Reads the texts of large values.
     pub read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
@@ -65,6 +68,7 @@ impl ExecutorConfig {
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
             attempts: None,
+homes: None,
             root,
             directory,
             environment: thread_counts::own_environment()

@@ -1,7 +1,8 @@
 //! The runner's side of resident processes: their pools at the supervisor, and their GPUs.
 
-use std::sync::MutexGuard;
+use std::sync::{Arc, MutexGuard};
 
+use dagmar_common::graph::Task;
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
@@ -17,20 +18,26 @@ use crate::task::resident::resident_function;
 pub enum Admitted {
     Fresh(StartTrial),
     Resident(Assignment),
-    /// It waits for a resident process, until [`TrialRunner::end_resident_trial`] returns it.
-    Waiting,
+}
+
+impl Admitted {
+    pub fn start(&self) -> &StartTrial {
+        let (Admitted::Fresh(start) | Admitted::Resident((start, _))) = self;
+        start
+    }
 }
 
 impl TrialRunner {
-    /// Decides which process serves a trial.
-    pub fn admit(&self, start: StartTrial, stages: &Stages) -> Admitted {
+    /// Decides which process serves a trial. None if it waits for a resident process, until
+    /// [`end_resident_trial`](Self::end_resident_trial) returns it.
+    pub fn admit(&self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
         let task = start.task.clone();
         // A debugger's terminal belongs to one attempt.
         match resident_function(&task).filter(|_| self.terminal.is_none()) {
-            None => Admitted::Fresh(start),
+            None => Some(Admitted::Fresh(start)),
             Some(function) => {
                 let assignment = self.residents().admit(start, stages, function);
-                assignment.map_or(Admitted::Waiting, Admitted::Resident)
+                assignment.map(Admitted::Resident)
             }
         }
     }
@@ -54,6 +61,35 @@ impl TrialRunner {
         let busy = self.residents().release(run, function);
         self.send_all(busy.into_iter().map(|pool| Request::ReleasePool { pool }));
         self.send_releases();
+    }
+
+    /// How much of a resource the idle resident processes hold.
+    pub fn idle_amount(&self, resource: &str) -> u64 {
+        self.residents().idle_amount(resource)
+    }
+
+    /// Ends one of those processes.
+    pub fn release_idle_holder(&self, resource: &str) {
+        self.residents().release_oldest_holder(resource);
+        self.send_releases();
+    }
+
+    /// The released pools whose processes still hold their resources.
+    pub fn exiting_pools(&self) -> Vec<u64> {
+        self.shared.trials().released_pools.keys().copied().collect()
+    }
+
+    pub fn held_gpus(&self) -> Vec<String> {
+        self.shared.trials().gpus.held().cloned().collect()
+    }
+
+    /// Sets the GPUs that other tenants hold.
+    pub fn exclude_gpus(&self, names: Vec<String>) {
+        self.shared.trials().gpus.excluded = names;
+    }
+
+    pub fn running_task(&self, fence: Fence) -> Option<Arc<Task>> {
+        Some(self.shared.trials().running.get(&fence)?.task_and_dir.0.clone())
     }
 
     /// Frees the resources of a trial, which idle resident processes may hold, and allocates its

@@ -34,6 +34,7 @@ pub use key::SESSION_VARIABLES;
 pub(super) use lookup::Miss;
 use memo::Memos;
 
+use super::STEP_DIRS;
 use super::workspaces::Workspaces;
 use crate::logs::segments::LogStore;
 
@@ -99,7 +100,7 @@ impl Workspaces {
             return std::iter::once(own).chain(python).collect();
         }
         // A daemon's directory also holds the home of the task user.
-        ["workspaces", "scratch", "inputs", "tasks", "python"].map(|name| own.join(name)).into()
+        STEP_DIRS.map(|name| own.join(name)).into()
     }
 }
 

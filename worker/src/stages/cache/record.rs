@@ -24,6 +24,7 @@ use dagmar_supervisor::sync::lock;
 use dagmar_tracer::{Layout, Observed};
 use tracing::warn;
 
+use crate::task::homes::HOMES_DIR;
 use super::container::MountedFiles;
 use super::contents::{Installations, SecretFiles};
 use super::key::Trial;
@@ -122,6 +123,7 @@ impl Trial<'_> {
             let layout = Layout {
                 fresh_directory: fresh_directory.map(Path::to_owned),
                 project: self.project.to_owned(),
+homes: private.iter().find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR)).cloned(),
                 private,
                 state: state.filter(|state| state.starts_with(self.project)),
             };

@@ -1,5 +1,6 @@
 //! Tests of the copies of projects that wait for a trial.
 
+use crate::run_as::{RunAs, StepRights};
 use super::super::jobs::run_job;
 use super::*;
 
@@ -21,13 +22,13 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
 fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
+let _entered = Arc::new(StepRights { user: run_as.map(Arc::new), confinement: None }).enter();
     let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
     let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
     let mut stages = Stages::isolated(
         directory.path(),
         Box::new(remote),
-        run_as,
         StorageSettings::single_user(),
         || (),
     )

@@ -1,0 +1,120 @@
+//! What the kernel forbids the steps of a namespace, besides what their user cannot do anyway.
+//!
+//! File permissions keep the files of namespaces apart. Confinement closes the ways around them:
+//! setuid programs, directories that all users can write, abstract sockets, and the command lines
+//! in /proc. Children inherit it, so it costs a step nothing: its supervisor is confined already.
+
+use std::ffi::CStr;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::LazyLock;
+use std::{io, ptr, thread};
+
+use landlock::{
+    ABI, AccessFs, BitFlags, CompatLevel, Compatible, PathBeneath, Ruleset, RulesetAttr,
+    RulesetCreated, RulesetCreatedAttr, RulesetError, Scope, path_beneath_rules,
+};
+use rustix::fs::{Mode, OFlags};
+use rustix::thread::{UnshareFlags, set_no_new_privs, unshare_unsafe};
+use tracing::warn;
+
+/// Where programs expect to write, and the supervisor creates cgroups.
+const SHARED_DIRS: [&str; 4] = ["/tmp", "/var/tmp", "/dev", "/sys/fs/cgroup"];
+const PRIVATE_UMASK: Mode = Mode::RWXG.union(Mode::RWXO);
+
+/// Older versions of Landlock forbid every move of a file to another directory.
+static HAS_LANDLOCK: LazyLock<bool> = LazyLock::new(|| {
+    let ruleset = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+    let has_landlock = ruleset.handle_access(AccessFs::Refer).is_ok();
+    if !has_landlock {
+        warn!("steps can write wherever their user can: Landlock needs Linux 5.19, and must be on");
+    }
+    has_landlock
+});
+
+static CAN_HIDE_PROCESSES: LazyLock<bool> = LazyLock::new(|| {
+    // The mounts end with the thread.
+    let probe = thread::Builder::new().spawn(hide_processes);
+    let can_hide = probe.is_ok_and(|probe| matches!(probe.join(), Ok(Ok(()))));
+    if !can_hide {
+        warn!(
+            "steps can see the command lines of other users: hiding them needs CAP_SYS_ADMIN and \
+             Linux 5.8, or /proc mounted with `hidepid=2`"
+        );
+    }
+    can_hide
+});
+
+pub struct Confinement {
+    /// None: everything that the user can write. Only then does Landlock allow mounts.
+    writable: Option<Vec<PathBuf>>,
+}
+
+impl Confinement {
+    /// Allows writes below these paths, besides temporary files and devices.
+    pub fn new(mut writable: Vec<PathBuf>) -> Confinement {
+        let is_limited = writable.iter().all(|path| path.parent().is_some());
+        writable.extend(SHARED_DIRS.map(PathBuf::from));
+        writable.push(std::env::temp_dir());
+        Confinement { writable: is_limited.then_some(writable) }
+    }
+
+    /// Makes the command start confined, or not at all.
+    pub fn apply_to(&self, command: &mut Command) {
+        let ruleset = HAS_LANDLOCK.then(|| {
+            self.ruleset().inspect_err(|error| warn!("cannot set up Landlock: {error}")).ok()
+        });
+        let (hides_processes, limits_writes) = (*CAN_HIDE_PROCESSES, self.writable.is_some());
+        let confine = move || {
+            rustix::process::umask(PRIVATE_UMASK);
+            set_no_new_privs(true)?;
+            if hides_processes {
+                hide_processes()?;
+            }
+            let Some(ruleset) = &ruleset else { return Ok(()) };
+            let denied = io::ErrorKind::PermissionDenied;
+            let mut ruleset = ruleset.as_ref().ok_or(denied)?.try_clone()?;
+            if limits_writes {
+                // Rules name inodes, and those of the new /proc exist only now.
+                let flags = OFlags::PATH | OFlags::CLOEXEC;
+                let proc = rustix::fs::open(c"/proc", flags, Mode::empty())?;
+                ruleset = ruleset.add_rule(PathBeneath::new(proc, writes())).or(Err(denied))?;
+            }
+            ruleset.restrict_self().or(Err(denied))?;
+            Ok(())
+        };
+        // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
+        unsafe { command.pre_exec(confine) };
+    }
+
+    fn ruleset(&self) -> Result<RulesetCreated, RulesetError> {
+        let ruleset = Ruleset::default().scope(Scope::Signal | Scope::AbstractUnixSocket)?;
+        let Some(writable) = &self.writable else { return ruleset.create() };
+        ruleset.handle_access(writes())?.create()?.add_rules(path_beneath_rules(writable, writes()))
+    }
+}
+
+fn writes() -> BitFlags<AccessFs> {
+    AccessFs::from_write(ABI::V3)
+}
+
+/// Gives this thread a /proc without the processes of other users.
+fn hide_processes() -> io::Result<()> {
+    // SAFETY: the table of file descriptors stays shared.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+    // The host's later mounts still arrive here, but ours do not reach the host.
+    mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE, c"")?;
+    // Kernels that would apply the option to the host's /proc too do not know this spelling.
+    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
+    mount(c"proc", c"/proc", flags, c"hidepid=invisible")
+}
+
+fn mount(kind: &CStr, target: &CStr, flags: libc::c_ulong, options: &CStr) -> io::Result<()> {
+    let (kind, target, options) = (kind.as_ptr(), target.as_ptr(), options.as_ptr().cast());
+    // SAFETY: all strings end with NUL, and outlive the call.
+    match unsafe { libc::mount(ptr::null(), target, kind, flags, options) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

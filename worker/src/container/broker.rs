@@ -1,0 +1,267 @@
+//! The broker runs the containers of a namespace, whose user must not reach the engine's socket.
+//!
+//! A client chooses the image, the process and its limits. The broker chooses everything that gives
+//! access to the host: the user, the privileges, and the only mount, which is the directory of the
+//! namespace. No path of a client is mounted, since a step could replace it with a link.
+//!
+//! Each connection gets a process of its own, which outlives the daemon like the step. The client
+//! sends its stdout and stderr, then a [`Request`], and later a byte for each SIGTERM. The process
+//! removes the container when it has exited or the client has hung up, and then sends a [`Reply`].
+
+use std::ffi::OsString;
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use std::{env, fs};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_daemon::spawn_thread;
+use dagmar_storage::files;
+use rustix::fs::FileType;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, Shutdown, recvmsg, sendmsg,
+};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::client::{self, ABANDONED, ContainerExit, ContainerProcess, Interrupt};
+use super::engine::Engine;
+use super::mounts::{Mount, Source};
+use super::reaper::Reaper;
+use super::spec::ContainerSpec;
+use super::{ARGUMENT, images};
+use crate::run_as::{self, RunAs, set_mode};
+use crate::supervisor::{current_exe, short_socket_path};
+
+/// Names the socket of the broker, for clients.
+pub const BROKER_VARIABLE: &str = "DAGMAR_CONTAINER_BROKER";
+/// The second argument of the process for one connection; the user and the directory follow.
+pub const SERVE_ARGUMENT: &str = "serve";
+
+const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+/// More than the arguments and variables that Linux passes to a process.
+const REQUEST_BYTES_MAX: u32 = 32 << 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    spec: ContainerSpec,
+    process: ContainerProcess,
+    /// Those of `spec.hidden` that are directories.
+    hidden_dirs: Vec<PathBuf>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Reply {
+    NoEngine(String),
+    Ended(Result<ContainerExit, String>),
+}
+
+/// Accepts connections until it is dropped.
+pub struct Broker(UnixListener);
+
+impl Broker {
+    pub fn socket_in(root: &Path) -> PathBuf {
+        root.join("containers")
+    }
+
+    /// Starts the broker of this thread's tenant. Fails if its steps could bypass it.
+    pub fn start(root: &Path, user: &RunAs) -> Result<Broker, Error> {
+        let is_open = |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
+        if let Some(socket) = engine_sockets().find(is_open) {
+            let socket = socket.display();
+            let message = format!("steps could use the container engine's socket {socket}");
+            return Err(Error::new(Code::Forbidden, message)
+                .with_help(format!("chown root:docker {socket} && chmod 660 {socket}")));
+        }
+        let socket = Broker::socket_in(root);
+        files::remove_if_exists(&socket)?;
+        let listen = || {
+            let (_directory, short) = short_socket_path(&socket)?;
+            let listener = UnixListener::bind(short)?;
+            lchown(&socket, None, Some(user.gid))?;
+            set_mode(&socket, 0o660)?;
+            io::Result::Ok((listener.try_clone()?, listener))
+        };
+        let (listener, incoming) = listen().map_err(|it| Error::storage("make", &socket, &it))?;
+        let arguments = [format!("{}:{}", user.uid, user.gid).into(), root.into()];
+        spawn_thread("broker", move || accept(&incoming, &arguments))?;
+        Ok(Broker(listener))
+    }
+}
+
+impl Drop for Broker {
+    fn drop(&mut self) {
+        // Ends the thread in `accept`.
+        let _ = rustix::net::shutdown(&self.0, Shutdown::Both);
+    }
+}
+
+fn engine_sockets() -> impl Iterator<Item = PathBuf> {
+    let host = env::var("DOCKER_HOST").unwrap_or_default();
+    let chosen = host.strip_prefix("unix://").map(PathBuf::from);
+    chosen.into_iter().chain(ENGINE_SOCKETS.map(PathBuf::from))
+}
+
+/// The groups whose members can use an engine of this host.
+pub fn engine_groups() -> impl Iterator<Item = u32> {
+    engine_sockets().flat_map(fs::metadata).map(|socket| socket.gid())
+}
+
+#[expect(clippy::disallowed_methods, reason = "the process needs the daemon's access to the engine")]
+fn accept(listener: &UnixListener, arguments: &[OsString]) {
+    loop {
+        let spawned = listener.accept().and_then(|(connection, _)| {
+            Command::new(current_exe())
+                .arg0("dagmar-broker")
+                .args([ARGUMENT, SERVE_ARGUMENT])
+                .args(arguments)
+                .process_group(0)
+                .stdin(OwnedFd::from(connection))
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+        });
+        match spawned {
+            Ok(mut child) => drop(spawn_thread("broker", move || drop(child.wait()))),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            Err(error) => {
+                tracing::warn!("cannot start a container: {error}");
+                std::thread::sleep(RETRY_DELAY);
+            }
+        }
+    }
+}
+
+/// In a client: runs the command line `argv` in the specified container.
+pub async fn request(socket: &Path, spec: &ContainerSpec, argv: Vec<String>) -> Result<Reply, String> {
+    let to_message = |error| format!("cannot use the worker's container broker: {error}");
+    let mut declared = spec.variables.clone();
+    declared.extend(["HOME", "XDG_CACHE_HOME"].map(str::to_owned));
+    let request = Request {
+        spec: spec.clone(),
+        process: ContainerProcess::of_step(&declared, argv),
+        hidden_dirs: spec.hidden.iter().filter(|path| path.is_dir()).cloned().collect(),
+    };
+    let connection = connect(socket).map_err(to_message)?;
+    let mut next_interrupt = client::supervisor_interrupts()?;
+    let reaper = Reaper::for_broker(&connection).map_err(to_message)?;
+    request.send(&connection).map_err(to_message)?;
+    let (mut connection, mut reply) = (into_async(connection).map_err(to_message)?, Vec::new());
+    loop {
+        tokio::select! {
+            read = connection.read_buf(&mut reply) => if !matches!(read, Ok(1..)) { break },
+            interrupt = next_interrupt() => match interrupt {
+                // This fails only if the reply is on its way.
+                Interrupt::Terminate => drop(connection.write_u8(0).await),
+                Interrupt::Abandon => return Err(ABANDONED.to_owned()),
+            },
+        }
+    }
+    reaper.release();
+    serde_json::from_slice(&reply).map_err(|error| to_message(error.into()))
+}
+
+/// Waits for the next daemon if there is none.
+fn connect(socket: &Path) -> io::Result<UnixStream> {
+    use io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied};
+    let (_directory, socket) = short_socket_path(socket)?;
+    loop {
+        match UnixStream::connect(&socket) {
+            Err(error) if matches!(error.kind(), ConnectionRefused | NotFound | PermissionDenied) => {
+                std::thread::sleep(RETRY_DELAY);
+            }
+            connected => return connected,
+        }
+    }
+}
+
+/// Serves the connection that is stdin.
+pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<()> {
+    let (user, root) = arguments.next().zip(arguments.next()).ok_or(io::ErrorKind::InvalidInput)?;
+    let connection = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let request = Request::receive(&connection)?;
+    let mut connection = into_async(connection)?;
+    let next_interrupt =
+        async || connection.read_u8().await.map_or(Interrupt::Abandon, |_| Interrupt::Terminate);
+    let reply = match Engine::connect().await {
+        Ok(engine) => {
+            let user = user.to_string_lossy();
+            Reply::Ended(request.run(&engine, &user, root.into(), next_interrupt).await)
+        }
+        Err(reason) => Reply::NoEngine(reason),
+    };
+    connection.write_all(&serde_json::to_vec(&reply)?).await
+}
+
+fn into_async(connection: UnixStream) -> io::Result<tokio::net::UnixStream> {
+    connection.set_nonblocking(true)?;
+    tokio::net::UnixStream::from_std(connection)
+}
+
+impl Request {
+    fn send(&self, mut connection: &UnixStream) -> io::Result<()> {
+        let text = serde_json::to_vec(self)?;
+        let length = u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes();
+        let outputs = [rustix::stdio::stdout(), rustix::stdio::stderr()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&outputs));
+        sendmsg(connection, &[IoSlice::new(&length)], &mut control, SendFlags::empty())?;
+        connection.write_all(&text)
+    }
+
+    /// Also makes the client's stdout and stderr those of this process.
+    fn receive(connection: &UnixStream) -> io::Result<Request> {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let (mut control, mut length) = (RecvAncillaryBuffer::new(&mut space), [0; 4]);
+        recvmsg(connection, &mut [IoSliceMut::new(&mut length)], &mut control, RecvFlags::WAITALL)?;
+        let Some(RecvAncillaryMessage::ScmRights(outputs)) = control.drain().next() else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        // Some files and sockets would obey root where they refuse the client.
+        let mut pipes = outputs.filter(|output| {
+            rustix::fs::fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo())
+        });
+        let (stdout, stderr) = pipes.next().zip(pipes.next()).ok_or(io::ErrorKind::InvalidData)?;
+        rustix::stdio::dup2_stdout(stdout)?;
+        rustix::stdio::dup2_stderr(stderr)?;
+        let length = u32::from_le_bytes(length).min(REQUEST_BYTES_MAX);
+        Ok(serde_json::from_reader(io::BufReader::new(connection.take(length.into())))?)
+    }
+
+    async fn run(
+        self,
+        engine: &Engine,
+        user: &str,
+        root: PathBuf,
+        mut next_interrupt: impl AsyncFnMut() -> Interrupt,
+    ) -> Result<ContainerExit, String> {
+        let spec = ContainerSpec { tools: None, ..self.spec };
+        let mut names = spec.recorded_image.iter().chain([&spec.image]);
+        if let Some(invalid) = names.find(|name| !images::is_reference(name)) {
+            return Err(format!("`{invalid}` is not a valid name for an image"));
+        }
+        let image = tokio::select! {
+            image = images::resolve(engine, &spec) => image?,
+            _ = next_interrupt() => return Err("the step was stopped".to_owned()),
+        };
+        let mut mounts = vec![Mount { source: Source::Host(root.clone()), target: root, is_read_only: false }];
+        let hide = |path: &PathBuf| Mount::hiding(path.clone(), self.hidden_dirs.contains(path));
+        mounts.extend(spec.hidden.iter().map(hide));
+        let mut body = client::create_body(&spec, self.process, user, mounts);
+        client::forbid_privileges(&mut body);
+        body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
+        let name = format!("dagmar-{:016x}", getrandom::u64().map_err(|error| error.to_string())?);
+        let exit = client::execute(engine, &name, &spec, image, body, next_interrupt).await;
+        engine.remove(&name).await;
+        exit
+    }
+}

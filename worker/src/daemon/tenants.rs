@@ -1,0 +1,283 @@
+//! Sets up the tenants of a daemon: their directories, rights, variables and grants.
+//!
+//! The unconfined tenant lives in the data directory itself. The others, including a confined
+//! `default`, have the same layout in `namespaces/NAME`.
+
+use std::ffi::OsString;
+use std::os::unix::fs::lchown;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use crossbeam_channel::Sender;
+use dagmar_client::connection::{AddressList, Credentials};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::lease::TenantId;
+use dagmar_common::limits::{CACHE_BYTES_DEFAULT, TERMINATION_GRACE_PERIOD};
+use dagmar_common::namespace::{Granted, NAMESPACES_DIR, Namespace};
+use dagmar_common::trace_ids;
+use dagmar_storage::bucket::AllowedInputs;
+use dagmar_storage::files::create_private_dir;
+use dagmar_worker_core::WorkerIdentity;
+
+use super::cluster_store::ClusterStore;
+use super::users::TaskUsers;
+use super::{DaemonEvent, WorkerArguments};
+use crate::confinement::Confinement;
+use crate::container::{self, Broker};
+use crate::driver::{TenantParts, TenantSource, WorkerDriver};
+use crate::executor::StepLimits;
+use crate::executor::gpus::GpuOffer;
+use crate::executor::process::ExecutorConfig;
+use crate::run_as::{self, RunAs, StepRights, set_mode};
+use crate::stages::{STEP_DIRS, Stages, StorageSettings};
+use crate::supervisor::{OnDisconnect, SupervisorClient};
+use crate::task::homes::{HOMES_DIR, RunHomes};
+use crate::task::secret_grants::HostSecrets;
+use crate::task::thread_counts;
+use crate::trial_records::{self, Leftovers};
+
+/// The socket of the supervisor, for the next daemon.
+const SOCKET: &str = "supervisor";
+/// How long tasks keep running without a daemon before they are killed.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+/// The directory of steps without a workspace, and the home of an unconfined task user.
+const WORK_DIR: &str = "work";
+/// The `XDG_CACHE_HOME` of a namespace.
+const CACHE_DIR: &str = "work/.cache";
+
+pub struct Tenants {
+    pub arguments: WorkerArguments,
+    pub data_dir: PathBuf,
+    pub users: TaskUsers,
+    pub gpus: Vec<String>,
+    pub endpoints: AddressList,
+    pub credentials: Credentials,
+    pub events: Sender<DaemonEvent>,
+}
+
+impl TenantSource for Tenants {
+    fn prepare(&self, namespace: &Namespace) -> Result<TenantParts, Error> {
+        self.parts(&TenantId::Confined(namespace.clone()))
+    }
+
+    fn cache_bytes_max(&self) -> u64 {
+        self.arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT)
+    }
+}
+
+impl Tenants {
+    /// Starts all tenants that an earlier daemon had. Others start with their first trial.
+    pub fn start_driver(self, identity: WorkerIdentity, unconfined: TenantParts) -> Result<WorkerDriver, Error> {
+        let existing = existing(&self.data_dir);
+        if !self.users.can_separate()
+            && let Some(other) = existing.iter().find(|it| !identity.namespaces.contains(it))
+        {
+            let data_dir = self.data_dir.display();
+            let message = format!("{data_dir} has the files of the namespace `{other}`");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("steps run as the worker's user, and could read them")
+                .with_help(format!("--namespace {other}    or another --data directory")));
+        }
+        let entered = unconfined.rights.enter();
+        let driver = WorkerDriver::start(identity, unconfined.config, unconfined.stages, self.waker());
+        drop(entered);
+        let mut driver = driver.map_err(|error| {
+            Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
+        })?;
+        driver.serve_namespaces(Box::new(self), existing)?;
+        Ok(driver)
+    }
+
+    pub fn parts(&self, id: &TenantId) -> Result<TenantParts, Error> {
+        let (arguments, namespace) = (&self.arguments, id.namespace());
+        let root = directory(&self.data_dir, id);
+        create_private_dir(&root.join(WORK_DIR))?;
+        let mut user = self.users.of(id, &root)?;
+        let environment = environment(id, &root, user.as_ref());
+        if let Some(user) = &mut user {
+            grant_access(user, id, &root).map_err(|error| Error::storage("open", &root, &error))?;
+            user.environment.clone_from(&environment);
+        }
+        let writable = [granted(&arguments.allow_write, &namespace), vec![root.clone()]].concat();
+        let confinement = id.is_confined().then(|| Confinement::new(writable));
+        let rights = Arc::new(StepRights { user: user.map(Arc::new), confinement });
+        let _entered = rights.enter();
+
+        let secrets = HostSecrets { grants: arguments.secrets.clone(), namespace: namespace.clone() };
+        let mut broker = None;
+        if id.is_confined() {
+            // Steps own its parent, and must not be able to keep the worker from starting.
+            let _ = run_as::impersonate(|| create_private_dir(&root.join(CACHE_DIR)));
+            if let Some(user) = &rights.user {
+                secrets.check_files_are_private()?;
+                broker = Some(Broker::start(&root, user)?);
+            }
+        }
+        let (max_processes, min_free_bytes) = (arguments.max_processes, arguments.min_free_space);
+        // A step that asks for no GPU sees none, so that no GPU is shared by accident.
+        let default_visible = (!self.gpus.is_empty()).then(String::new);
+        let config = ExecutorConfig {
+            environment,
+            secrets: secrets.variables(),
+            homes: id.is_confined().then(|| Arc::new(RunHomes::open(root.join(HOMES_DIR)))),
+            limits: Some(StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes)),
+            on_disconnect: keep_running(&root),
+            gpus: GpuOffer { names: self.gpus.clone(), default_visible },
+            ..ExecutorConfig::in_place(root.clone(), root.join(WORK_DIR))
+        };
+        let allowed_inputs = if arguments.allow_any_input {
+            AllowedInputs::Any
+        } else {
+            AllowedInputs::Below(granted(&arguments.allow_input, &namespace))
+        };
+        let cache_bytes_max = self.cache_bytes_max();
+        let settings = StorageSettings { allowed_inputs, secrets, cache_bytes_max, min_free_bytes };
+        let store = Box::new(ClusterStore::new(&self.endpoints, &self.credentials, namespace)?);
+        let stages = Stages::isolated(&root, store, settings, self.waker())?;
+        Ok(TenantParts { rights, config, stages, broker })
+    }
+
+    fn waker(&self) -> impl Fn() + Send + Sync + use<> {
+        let events = self.events.clone();
+        // Events sent after the end have no reader.
+        move || events.send(DaemonEvent::Wake).unwrap_or_default()
+    }
+}
+
+pub fn directory(data_dir: &Path, id: &TenantId) -> PathBuf {
+    match id {
+        TenantId::Unconfined => data_dir.to_owned(),
+        TenantId::Confined(namespace) => data_dir.join(NAMESPACES_DIR).join(namespace.as_str()),
+    }
+}
+
+/// The namespaces for which an earlier daemon has started a tenant.
+pub fn existing(data_dir: &Path) -> Vec<Namespace> {
+    let entries = fs::read_dir(data_dir.join(NAMESPACES_DIR)).into_iter().flatten().flatten();
+    let started = entries.filter(|entry| entry.path().join(trial_records::FILE).exists());
+    started.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+/// Ends the tasks that a daemon has left in the directory of a tenant.
+pub fn stop_tasks(root: &Path) -> Result<(), Error> {
+    let records = root.join(trial_records::FILE);
+    let leftovers = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
+    let on_disconnect = keep_running(root);
+    let Some(mark) = leftovers.mark().cloned() else { return Ok(()) };
+    let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
+        .and_then(|adopted| adopted.adopt(|_| ()));
+    match adopted {
+        Ok(supervisor) => supervisor.shut_down(TERMINATION_GRACE_PERIOD.as_std()),
+        Err(_) => {
+            leftovers.sweep();
+        }
+    }
+    Ok(())
+}
+
+fn keep_running(root: &Path) -> OnDisconnect {
+    OnDisconnect::Keep { socket: root.join(SOCKET), wait: ADOPTION_TIMEOUT }
+}
+
+fn granted<T: Clone>(grants: &[Granted<T>], namespace: &Namespace) -> Vec<T> {
+    grants.iter().filter_map(|grant| grant.to(namespace)).cloned().collect()
+}
+
+/// Lets the user, and no other, reach the directories of steps in `root`. Everything else there is
+/// inaccessible, including later files.
+fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
+    let set = |directory: &Path, gid, mode| {
+        fs::create_dir_all(directory)?;
+        // The directory may have belonged to this user, who could then open it again.
+        lchown(directory, Some(0), Some(gid))?;
+        set_mode(directory, mode)
+    };
+    for entry in fs::read_dir(root)? {
+        let path = entry?.path();
+        if !STEP_DIRS.iter().chain(&[WORK_DIR, NAMESPACES_DIR]).any(|name| path.ends_with(name)) {
+            lchown(&path, Some(0), None)?;
+            set_mode(&path, 0o700)?;
+        }
+    }
+    // Files made inside get the group of these directories.
+    STEP_DIRS.iter().try_for_each(|name| set(&root.join(name), user.gid, 0o2710))?;
+    user.chown_tree(&root.join(WORK_DIR))?;
+    set_mode(&root.join(WORK_DIR), 0o700)?;
+    if id.is_confined() {
+        return set(root, user.gid, 0o710);
+    }
+    // The users of all namespaces pass through these.
+    set(&root.join(NAMESPACES_DIR), 0, 0o711)?;
+    set(root, user.gid, 0o711)
+}
+
+/// The variables that all processes of a tenant get.
+fn environment(id: &TenantId, root: &Path, user: Option<&RunAs>) -> Vec<(OsString, OsString)> {
+    let mut environment = inherited_variables();
+    let mut set = |name: &str, value: OsString| {
+        environment.retain(|(other, _)| other != name);
+        environment.push((name.into(), value));
+    };
+    if let Some(user) = user {
+        set("HOME", root.join(WORK_DIR).into());
+        set("USER", user.name.clone().into());
+    }
+    if id.is_confined() {
+        // Steps get the home of their run, and cannot leave anything in this one for helpers.
+        set("HOME", root.join(HOMES_DIR).into());
+        set("XDG_CACHE_HOME", root.join(CACHE_DIR).into());
+        if user.is_some() {
+            set(container::BROKER_VARIABLE, Broker::socket_in(root).into());
+        }
+    }
+    environment
+}
+
+/// Tasks get a clean environment, with only those variables of the daemon that programs expect.
+fn inherited_variables() -> Vec<(OsString, OsString)> {
+    const INHERITED: [&str; 28] = [
+        "PATH",
+        "HOME",
+        "USER",
+        "LANG",
+        "LC_ALL",
+        "TZ",
+        "TMPDIR",
+        "DOCKER_HOST",
+        container::ENGINE_VARIABLE,
+        "APPTAINER_CACHEDIR",
+        "APPTAINER_TMPDIR",
+        "http_proxy",
+        "https_proxy",
+        "no_proxy",
+        "HTTP_PROXY",
+        "HTTPS_PROXY",
+        "NO_PROXY",
+        "SSL_CERT_FILE",
+        "SSL_CERT_DIR",
+        "REQUESTS_CA_BUNDLE",
+        "PIP_CERT",
+        // The headers for the collector stay here, since they hold its password.
+        trace_ids::ENDPOINT,
+        trace_ids::TRACES_ENDPOINT,
+        "OTEL_EXPORTER_OTLP_PROTOCOL",
+        "OTEL_SERVICE_NAME",
+        "OTEL_RESOURCE_ATTRIBUTES",
+        "OTEL_TRACES_EXPORTER",
+        "OTEL_SDK_DISABLED",
+    ];
+    let is_thread_count =
+        |(name, _): &(OsString, OsString)| thread_counts::is_variable(name.as_encoded_bytes());
+    let counts = thread_counts::own_environment().filter(is_thread_count);
+    variables(INHERITED).into_iter().chain(counts).collect()
+}
+
+/// The values of those of `names` that are set in this process.
+fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
+    let values = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
+    values.filter_map(|(name, value)| Some((name, value?))).collect()
+}
+

@@ -1,0 +1,240 @@
+//! The user of each namespace: the one that the operator names, or an ID of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::{fs, io};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::TenantId;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
+use dagmar_storage::files::{AtomicFile, Durability, create_private_dir};
+use rustix::fs::{Access, Mode};
+use rustix::process::{Gid, geteuid};
+
+use super::WorkerArguments;
+use crate::container;
+use crate::run_as::RunAs;
+
+/// Above the ranges of subordinate IDs and of systemd's containers, and below 2^31.
+pub const UIDS_DEFAULT: &str = "1900000000-1999999999";
+/// Has a link for each ID that a worker of this host has taken, to the directory of its tenant.
+const HOST_CLAIMS_DIR: &str = "/var/lib/dagmar-uids";
+/// The same in the data directory, for a container with a read-only root.
+const OWN_CLAIMS_DIR: &str = "uids";
+/// In the directory of a tenant: its ID, which stays when the range changes or the claims are lost.
+const UID_FILE: &str = "uid";
+/// The groups that own the devices of GPUs.
+const DEVICE_GROUPS: [&str; 2] = ["video", "render"];
+
+pub fn parse_task_user(text: &str) -> Result<(Namespace, String), Error> {
+    let (namespace, user) = text.split_once(':').unwrap_or(("", text));
+    Ok((Namespace::from_field(namespace)?, user.to_owned()))
+}
+
+pub fn parse_uids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
+    let parse = |(first, last): (&str, &str)| Some(first.parse().ok()?..=last.parse().ok()?);
+    let range = text.split_once('-').and_then(parse);
+    let range = range.filter(|it| !it.is_empty() && !it.contains(&0) && !it.contains(&u32::MAX));
+    range.ok_or("expected a range of user IDs, such as 50000-59999")
+}
+
+pub struct TaskUsers {
+    /// Those of `--task-user`. Empty if steps run as the user of the worker.
+    named: BTreeMap<Namespace, RunAs>,
+    uids: RangeInclusive<u32>,
+    data_dir: Box<Path>,
+}
+
+impl TaskUsers {
+    pub fn new(arguments: &WorkerArguments, data_dir: &Path) -> Result<TaskUsers, Error> {
+        let mut requested: BTreeMap<_, _> = arguments.task_user.iter().cloned().collect();
+        let choose = |name: Option<String>| RunAs::choose(name.as_deref(), geteuid(), data_dir);
+        let default = choose(requested.remove(&Namespace::DEFAULT))?;
+        let named = default.map(|user| (Namespace::DEFAULT, user)).into_iter().collect();
+        let (uids, data_dir) = (arguments.namespace_uids.clone(), data_dir.into());
+        let mut users = TaskUsers { named, uids, data_dir };
+        for (namespace, name) in requested {
+            let user = choose(Some(name))?.filter(|_| users.can_separate());
+            users.add(namespace, user.ok_or_else(cannot_separate)?)?;
+        }
+        // Before the token is spent.
+        users.served_namespaces(&arguments.namespaces, NamespaceSet::All)?;
+        if users.can_separate() {
+            rustix::process::umask(Mode::from_bits_retain(0o027));
+        } else {
+            tracing::warn!("steps run as the same user as the worker and can read its files");
+        }
+        Ok(users)
+    }
+
+    /// The files of a namespace belong to its user and its primary group, so neither may be shared.
+    fn add(&mut self, namespace: Namespace, user: RunAs) -> Result<(), Error> {
+        let shares_id = |other: &RunAs| other.uid == user.uid || other.gid == user.gid;
+        if let Some((other, _)) = self.named.iter().find(|(_, other)| shares_id(other)) {
+            let message = format!("the namespaces `{other}` and `{namespace}` have the same user or primary group");
+            return Err(Error::new(Code::Usage, message)
+                .with_help(format!("omitting `--task-user {namespace}:{}`", user.name)));
+        }
+        self.named.insert(namespace, user);
+        Ok(())
+    }
+
+    pub fn can_separate(&self) -> bool {
+        !self.named.is_empty()
+    }
+
+    /// The namespaces of a worker that has `requested` these, and whose token `allows` those.
+    pub fn served_namespaces(&self, requested: &[Namespace], allows: NamespaceSet) -> Result<NamespaceSet, Error> {
+        let wanted = if requested.is_empty() { allows } else { NamespaceSet::named_or_all(requested.to_vec()) };
+        match &wanted {
+            _ if self.can_separate() => Ok(wanted),
+            NamespaceSet::All => Ok(NamespaceSet::single(Namespace::DEFAULT)),
+            NamespaceSet::Only(names) if names.len() == 1 => Ok(wanted),
+            NamespaceSet::Only(_) => Err(cannot_separate()),
+        }
+    }
+
+    /// The user of the tenant in `root`; None for that of the worker.
+    pub fn of(&self, id: &TenantId, root: &Path) -> Result<Option<RunAs>, Error> {
+        let mut user = match self.named.get(&id.namespace()) {
+            Some(user) => user.clone(),
+            None if self.can_separate() => self.allocate(&id.namespace(), root)?,
+            None => return Ok(None),
+        };
+        if id.is_confined() {
+            // These would lead to the files of other namespaces, directly or through root.
+            let mut forbidden: Vec<u32> = self.named.values().map(|other| other.gid).collect();
+            forbidden.extend(group_ids(&["root", "docker"]).chain(container::engine_groups()));
+            user.groups.retain(|group| !forbidden.contains(&group.as_raw()));
+        }
+        user.check().map_err(|error| {
+            Error::new(Code::Usage, format!("cannot switch to user `{}`: {error}", user.name))
+                .with_help("granting the worker the capabilities CAP_SETUID and CAP_SETGID")
+        })?;
+        Ok(Some(user))
+    }
+
+    fn allocate(&self, namespace: &Namespace, root: &Path) -> Result<RunAs, Error> {
+        let is_writable = |dir: &&Path| {
+            create_private_dir(dir).is_ok() && rustix::fs::access(*dir, Access::WRITE_OK).is_ok()
+        };
+        let own_claims = self.data_dir.join(OWN_CLAIMS_DIR);
+        let claims = Some(Path::new(HOST_CLAIMS_DIR)).filter(is_writable).unwrap_or(&own_claims);
+        create_private_dir(claims)?;
+        let accounts = ["/etc/passwd", "/etc/group"].into_iter().flat_map(ids_in).map(|(_, id)| id);
+        let taken = accounts.chain(self.named.values().flat_map(|it| [it.uid, it.gid])).collect();
+        let uid = claim(claims, root, &self.uids, &taken);
+        let uid = uid.map_err(|error| Error::storage("write to", claims, &error))?;
+        let user = uid.map(|uid| RunAs::new(uid, uid, &format!("dagmar-{namespace}")));
+        let Some(mut user) = user.filter(|user| user.check().is_ok()) else {
+            // In a user namespace, only a few IDs exist. The next start may have a better range.
+            let _ = fs::remove_file(root.join(UID_FILE));
+            let message = format!("no user ID is available for the namespace `{namespace}`");
+            return Err(Error::new(Code::Usage, message)
+                .with_help("starting the worker with another range in --namespace-uids"));
+        };
+        if let Some(closed) = user.inaccessible_ancestor(&self.data_dir) {
+            let closed = closed.display();
+            let message = format!("the user of the namespace `{namespace}` cannot access {closed}");
+            return Err(Error::new(Code::Usage, message).with_help(format!("chmod o+x {closed}")));
+        }
+        user.groups = group_ids(&DEVICE_GROUPS).map(Gid::from_raw).collect();
+        Ok(user)
+    }
+}
+
+fn cannot_separate() -> Error {
+    Error::new(Code::Usage, "this worker can serve only one namespace")
+        .with_detail("its steps run as the worker's own user, so it cannot keep them apart")
+        .with_help("--namespace NAME    once, and a separate worker for each other namespace")
+        .with_help("running the worker as root, with a task user other than root")
+}
+
+/// Takes an ID for the tenant in `root`, the same one each time. None if the range is used up.
+fn claim(claims: &Path, root: &Path, range: &RangeInclusive<u32>, taken: &BTreeSet<u32>) -> io::Result<Option<u32>> {
+    let file = root.join(UID_FILE);
+    let earlier = fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
+    // Starting at a hash also keeps workers apart that do not see each other's claims.
+    let [a, b, c, d, ..] = Digest::of(root.as_os_str().as_encoded_bytes()).0;
+    let (first, last) = (*range.start(), *range.end());
+    let start = first + u32::from_le_bytes([a, b, c, d]) % (last - first + 1);
+    let candidates = earlier.into_iter().chain(start..=last).chain(first..start);
+    for uid in candidates.filter(|uid| !taken.contains(uid)) {
+        let link = claims.join(uid.to_string());
+        match symlink(root, &link) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created.and_then(|()| fs::File::open(claims)?.sync_all())?,
+        }
+        if fs::read_link(&link)? == root {
+            if earlier != Some(uid) {
+                AtomicFile::write(&file, uid.to_string().as_bytes(), Durability::Full)?;
+            }
+            return Ok(Some(uid));
+        }
+    }
+    Ok(None)
+}
+
+fn group_ids(names: &[&str]) -> impl Iterator<Item = u32> {
+    let groups = ids_in("/etc/group").into_iter();
+    groups.filter(|(name, _)| names.contains(&name.as_str())).map(|(_, id)| id)
+}
+
+/// The names and IDs in `/etc/passwd` or `/etc/group`.
+fn ids_in(file: &str) -> Vec<(String, u32)> {
+    let parse = |line: &str| {
+        let mut fields = line.split(':');
+        Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
+    };
+    fs::read_to_string(file).unwrap_or_default().lines().filter_map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn without_users() -> TaskUsers {
+        TaskUsers { named: BTreeMap::new(), uids: 1..=1, data_dir: Path::new("/").into() }
+    }
+
+    #[test]
+    fn tenants_keep_their_ids_and_never_share_one() {
+        let [claims, lost, a, b, c] = [(); 5].map(|()| TempDir::new().unwrap());
+        let take = |claims: &TempDir, root: &TempDir, range| {
+            claim(claims.path(), root.path(), &range, &[11].into()).unwrap()
+        };
+        let [first, second, third] = [&a, &b, &c].map(|root| take(&claims, root, 10..=12));
+        assert_eq!((BTreeSet::from([first, second]), third), ([Some(10), Some(12)].into(), None));
+        assert_eq!(take(&claims, &a, 10..=12), first);
+        assert_eq!(take(&lost, &b, 20..=29), second);
+    }
+
+    #[test]
+    fn a_worker_without_a_task_user_serves_one_namespace() {
+        let names = |text: &str| Vec::from_iter(text.split_whitespace().flat_map(Namespace::parse));
+        for (requested, allowed, expected) in [
+            ("", "", Some("default")),
+            ("", "ml", Some("ml")),
+            ("ml", "ml etl", Some("ml")),
+            ("", "ml etl", None),
+            ("ml etl", "", None),
+        ] {
+            let allowed = NamespaceSet::named_or_all(names(allowed));
+            let served = without_users().served_namespaces(&names(requested), allowed);
+            assert_eq!(served.ok().map(|it| it.to_field().join(" ")).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn namespaces_share_neither_a_user_nor_a_group() {
+        let mut users = without_users();
+        let added = [("a", 1, 1), ("b", 1, 2), ("c", 2, 1), ("d", 2, 2)]
+            .map(|(name, uid, gid)| users.add(name.parse().unwrap(), RunAs::new(uid, gid, name)));
+        assert_eq!(added.map(|result| result.is_ok()), [true, false, false, true]);
+    }
+}

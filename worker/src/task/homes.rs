@@ -1,0 +1,114 @@
+//! A `HOME` and a `TMPDIR` for each run, so that no run finds the files or settings of another.
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use dagmar_common::graph::Task;
+use dagmar_common::ids::RunNo;
+use dagmar_supervisor::sync::lock;
+
+use crate::run_as;
+
+/// The parent of the homes, in a tenant's directory.
+pub const HOMES_DIR: &str = "homes";
+/// A worker does not learn when a run ends. Its home is removed after this long without a step.
+pub const HOME_IDLE_TIME: Duration = Duration::from_secs(5 * 60);
+const TEMP_SUBDIR: &str = "tmp";
+
+pub struct RunHomes {
+    root: PathBuf,
+    /// Each with the time at which it was last seen in use.
+    homes: Mutex<HashMap<PathBuf, (Arc<RunHome>, Instant)>>,
+}
+
+pub struct RunHome(PathBuf);
+
+impl RunHomes {
+    /// Takes over the homes that an earlier daemon left in `root`.
+    pub fn open(root: PathBuf) -> RunHomes {
+        let homes = RunHomes { root, homes: Mutex::default() };
+        for entry in fs::read_dir(&homes.root).into_iter().flatten().flatten() {
+            homes.hold(entry.path());
+        }
+        homes
+    }
+
+    /// The home of a run, which does not expire while the result is alive.
+    pub fn acquire(&self, run: RunNo) -> io::Result<Arc<RunHome>> {
+        let home = self.hold(self.root.join(run.to_string()));
+        let create = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
+        create(&home.0)?;
+        run_as::current().map_or(Ok(()), |user| user.chown_tree(&home.0))?;
+        // If a step has made this impossible, that is no fault of the host.
+        let _ = run_as::impersonate(|| create(&home.0.join(TEMP_SUBDIR)));
+        Ok(home)
+    }
+
+    fn hold(&self, path: PathBuf) -> Arc<RunHome> {
+        let (mut homes, now) = (lock(&self.homes), Instant::now());
+        let new = |path: &PathBuf| (Arc::new(RunHome(path.clone())), now);
+        let (home, last_used) = homes.entry(path).or_insert_with_key(new);
+        *last_used = now;
+        home.clone()
+    }
+
+    /// Takes away the homes that were unused for `idle_time`, and returns what is left to delete.
+    pub fn expire(&self, now: Instant, idle_time: Duration) -> Vec<PathBuf> {
+        let mut trash = Vec::new();
+        lock(&self.homes).retain(|path, (home, last_used)| {
+            if Arc::strong_count(home) > 1 {
+                *last_used = now;
+            } else if now.duration_since(*last_used) >= idle_time {
+                // The run may come back while its files are being deleted.
+                let renamed = path.with_extension("old");
+                if fs::rename(path, &renamed).is_err() {
+                    return path.exists();
+                }
+                trash.push(renamed);
+                return false;
+            }
+            true
+        });
+        trash
+    }
+}
+
+impl RunHome {
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// `HOME` and `TMPDIR`, unless the task sets them itself.
+    pub fn variables(&self, task: &Task) -> Vec<(String, Vec<u8>)> {
+        [("HOME", self.0.clone()), ("TMPDIR", self.0.join(TEMP_SUBDIR))]
+            .into_iter()
+            .filter(|(name, _)| task.environment.env.iter().all(|(own, _)| own != name))
+            .map(|(name, path)| (name.to_owned(), path.into_os_string().into_vec()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_home_expires_some_time_after_its_last_step_also_after_a_restart() {
+        let root = tempfile::TempDir::new().unwrap();
+        let left = RunHomes::open(root.path().to_owned()).acquire(RunNo(1)).unwrap().0.clone();
+        let homes = RunHomes::open(root.path().to_owned());
+        let busy = homes.acquire(RunNo(2)).unwrap();
+        let later = Instant::now() + HOME_IDLE_TIME;
+        assert_eq!(homes.expire(later, HOME_IDLE_TIME).len(), 1);
+        assert!(!left.exists() && busy.0.join(TEMP_SUBDIR).exists());
+        drop(busy);
+        assert_eq!(homes.expire(later + HOME_IDLE_TIME / 2, HOME_IDLE_TIME).len(), 0);
+        assert_eq!(homes.expire(later + HOME_IDLE_TIME, HOME_IDLE_TIME).len(), 1);
+    }
+}
