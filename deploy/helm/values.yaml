@@ -78,7 +78,10 @@ worker:
     requests: {cpu: "2", memory: 4Gi}
   # Labels that steps can require. Every worker also has pool=NAME.
   labels: {}
-  # Secrets that steps can ask for, such as API_TOKEN: {name: SECRET, key: KEY}.
+  # The Dagmar namespaces to which the workers are dedicated. By default they serve all.
+  namespaces: []
+  # Secrets that steps can ask for, such as API_TOKEN: {name: SECRET, key: KEY}. Add
+  # `namespaces: [ml]` to grant one to other Dagmar namespaces than `default`.
   secrets: {}
   # How long a stopping worker waits for its steps. Unfinished steps run again.
   terminationGracePeriodSeconds: 600

@@ -15,6 +15,18 @@ variable "task_user" {
   description = "User that steps run as; it cannot read the worker's key"
 }
 
+variable "namespaces" {
+  type        = list(string)
+  default     = []
+  description = "Dagmar namespaces to which the workers are dedicated; by default they serve all"
+}
+
+variable "extra_args" {
+  type        = list(string)
+  default     = []
+  description = "Further flags of the workers, such as --allow-write=ml:/mnt/models"
+}
+
 variable "allowed_inputs" {
   type        = list(string)
   default     = []
@@ -83,7 +95,7 @@ job "dagmar-workers" {
           "--token-file", "/etc/dagmar/token",
           "--cache-size", var.cache_size,
           "--metrics-listen", "0.0.0.0:7430",
-        ], [for url in var.allowed_inputs : "--allow-input=${url}"])
+        ], [for url in var.allowed_inputs : "--allow-input=${url}"], [for name in var.namespaces : "--namespace=${name}"], var.extra_args)
       }
 
       resources {

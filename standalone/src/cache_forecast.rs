@@ -82,7 +82,7 @@ pub(crate) fn changed_variables(
         project: context.project.as_str().into(),
         in_place_snapshot: context.in_place_snapshot,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     };
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     // If the key cannot be computed, nothing in it is known to be unchanged.
@@ -380,7 +380,7 @@ impl Walk<'_> {
             project: self.project.clone(),
             in_place_snapshot: context.in_place_snapshot,
             reuse: Default::default(),
-has_namespaces: false,
+            has_namespaces: false,
         })
     }
 }

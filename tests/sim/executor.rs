@@ -353,7 +353,14 @@ impl Executor {
                 (None, None) => RecoveredState::Gone { started: true },
             };
             let (run, path, cpu_millis) = (record.run, record.path.clone(), record.cpu_millis);
-            RecoveredLease { fence: *fence, tenant: Default::default(), run, path, cpu_millis, state }
+            RecoveredLease {
+                fence: *fence,
+                tenant: Default::default(),
+                run,
+                path,
+                cpu_millis,
+                state,
+            }
         });
         records.collect()
     }

@@ -43,14 +43,14 @@ steps:
 "#;
 
 /// A private container engine, which is stopped on drop.
-struct Engine {
-    project: TestProject,
+pub struct Engine {
+    pub project: TestProject,
     daemon: Child,
 }
 
 impl Engine {
     /// Changes neither networks nor the firewall.
-    fn start() -> Engine {
+    pub fn start() -> Engine {
         require_root();
         require_program("dockerd", "docker.io");
         let project = TestProject::new();
@@ -84,7 +84,7 @@ impl Engine {
     }
 
     /// The names of all containers.
-    fn containers(&self) -> String {
+    pub fn containers(&self) -> String {
         let output = self.docker(&["ps", "--all", "--format", "{{.Names}}"]);
         String::from_utf8_lossy(&output.stdout).into_owned()
     }

@@ -26,6 +26,7 @@ mod limits;
 mod make;
 mod mlflow;
 mod monitoring;
+mod namespace_isolation;
 mod out_of_memory;
 mod outages;
 mod postgres;

@@ -230,7 +230,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     }
 }
 

@@ -18,16 +18,16 @@ use dagmar_common::lease::{
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Now};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
-use tenant::{Host, Tenant};
 pub use tenant::TenantParts;
+use tenant::{Host, Tenant};
 
-use crate::task::homes::HOME_IDLE_TIME;
 use crate::eviction::Eviction;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
 use crate::executor::process::ExecutorConfig;
 use crate::logs::segments::LogStore;
 use crate::run_as::StepRights;
 use crate::stages::{Stages, ended_trial, error_text};
+use crate::task::homes::HOME_IDLE_TIME;
 
 /// An output of the driver, for the owner of its streams.
 #[derive(Debug)]
@@ -258,7 +258,7 @@ impl WorkerDriver {
         for tenant in self.tenants.values_mut() {
             tenant.enter_mut().poll(self.eviction.as_deref(), &mut self.inputs, out)?;
         }
-self.report_fault(out);
+        self.report_fault(out);
         for fence in self.inputs.iter().filter_map(ended_trial) {
             self.holders.remove(&fence);
         }

@@ -5,10 +5,9 @@
 //! ways), and [`impersonate`] accesses files as their user. In a daemon, both panic on a thread
 //! that works for no tenant. Other processes use their own rights.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::marker::PhantomData;
 use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};
+use std::marker::PhantomData;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
@@ -16,6 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};

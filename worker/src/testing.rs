@@ -45,6 +45,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     }
 }

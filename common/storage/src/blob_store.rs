@@ -134,7 +134,8 @@ impl BlobStore {
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
     pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
-        let cache = Some(CacheLimit { bytes_max: bytes_max.into(), added_bytes: AtomicU64::new(0) });
+        let cache =
+            Some(CacheLimit { bytes_max: bytes_max.into(), added_bytes: AtomicU64::new(0) });
         Ok(BlobStore { cache, ..BlobStore::open(root)? })
     }
 

@@ -62,8 +62,15 @@ spec:
             {{- range $key, $value := merge (dict) $values.labels (dict "pool" $pool) }}
             - {{ printf "--label=%s=%s" $key $value | quote }}
             {{- end }}
-            {{- range $variable, $_ := $values.secrets }}
+            {{- range $values.namespaces }}
+            - {{ printf "--namespace=%s" . | quote }}
+            {{- end }}
+            {{- range $variable, $secret := $values.secrets }}
+            {{- with $secret.namespaces }}
+            - {{ printf "--secret=%s:%s" (join "+" .) $variable | quote }}
+            {{- else }}
             - {{ printf "--secret=%s" $variable | quote }}
+            {{- end }}
             {{- end }}
             {{- with $values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
           env:
@@ -71,7 +78,7 @@ spec:
             - {name: CPUS, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
             - {name: MEMORY, valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: 1Mi}}}
             {{- range $variable, $key := $values.secrets }}
-            - {name: {{ quote $variable }}, valueFrom: {secretKeyRef: {{ toJson $key }}}}
+            - {name: {{ quote $variable }}, valueFrom: {secretKeyRef: {{ toJson (omit $key "namespaces") }}}}
             {{- end }}
           {{- include "dagmar.storeEnvironment" (list $ $values) | indent 10 }}
           ports:

@@ -65,7 +65,7 @@ impl StartEncoder {
                 code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
                 project: start.project.to_string(),
                 has_namespaces: start.has_namespaces,
-reuse: i32::from(match start.reuse {
+                reuse: i32::from(match start.reuse {
                     Reuse::Cache => v1::Reuse::Unspecified,
                     Reuse::OwnResult => v1::Reuse::OwnResult,
                     Reuse::Nothing => v1::Reuse::Nothing,
@@ -246,7 +246,7 @@ impl StartDecoder {
             project: if trial.project.is_empty() { Arc::default() } else { trial.project.into() },
             in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
             has_namespaces: trial.has_namespaces,
-reuse: match v1::Reuse::try_from(trial.reuse) {
+            reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
                 Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
                 Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,

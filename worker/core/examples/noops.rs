@@ -103,6 +103,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     }
 }

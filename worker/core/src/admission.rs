@@ -60,8 +60,8 @@ impl Admission {
         let fits = |start: &StartTrial| {
             let request = self.capped_request(start.task.resources.cpu_millis);
             let own_millis = self.tenant_millis.get(&start.tenant()).copied().unwrap_or(0);
-let is_shared = own_millis < self.dispatched_millis;
-let oversubscription = if is_shared || !start.task.guarantees.is_none() {
+            let is_shared = own_millis < self.dispatched_millis;
+            let oversubscription = if is_shared || !start.task.guarantees.is_none() {
                 1
             } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
                 // One workspace is made while another trial runs; more would only take space.
@@ -86,17 +86,17 @@ let oversubscription = if is_shared || !start.task.guarantees.is_none() {
 
     /// Charges CPUs, also for a process that an earlier daemon of this worker left running.
     pub fn charge(&mut self, tenant: TenantId, cpu_millis: u32) {
-let request = self.capped_request(cpu_millis);
-self.dispatched_millis += request;
-*self.tenant_millis.entry(tenant).or_default() += request;
+        let request = self.capped_request(cpu_millis);
+        self.dispatched_millis += request;
+        *self.tenant_millis.entry(tenant).or_default() += request;
     }
 
     /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
     pub fn release(&mut self, lease: &Lease) {
-let request = self.capped_request(lease.cpu_millis);
-self.dispatched_millis -= request;
-*self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
-let Some(trial) = &lease.trial else { return };
+        let request = self.capped_request(lease.cpu_millis);
+        self.dispatched_millis -= request;
+        *self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
+        let Some(trial) = &lease.trial else { return };
         let next = self.parked.iter().find(|(_, (key, _))| key == trial).map(|(fence, _)| *fence);
         if let Some((_, start)) = next.and_then(|fence| self.parked.remove(&fence)) {
             self.enqueue(start);
@@ -122,6 +122,6 @@ let Some(trial) = &lease.trial else { return };
         assert_eq!(waiting, queued, "the queue and the table differ");
         let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
         assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
-assert_eq!(used, self.tenant_millis.values().sum::<u64>(), "CPUs of tenants");
+        assert_eq!(used, self.tenant_millis.values().sum::<u64>(), "CPUs of tenants");
     }
 }

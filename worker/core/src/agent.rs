@@ -94,7 +94,7 @@ impl Agent {
             };
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
-lease.tenant = record.tenant.clone();
+            lease.tenant = record.tenant.clone();
             lease.is_recorded = true;
             let is_running = lease.is_running();
             if self.fences.insert(record.fence, lease) && is_running {
@@ -341,7 +341,7 @@ lease.tenant = record.tenant.clone();
         }
         let has_process = self.fences.running_fence(&trial).is_some();
         let mut lease = Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued);
-lease.tenant = start.tenant();
+        lease.tenant = start.tenant();
         lease.resident = ResidentFunction::of(&start);
         if let Some(function) = &lease.resident {
             self.residents.touch(function.clone(), self.now.boot);

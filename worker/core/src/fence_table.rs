@@ -91,7 +91,7 @@ impl Lease {
     pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: LeasePhase) -> Self {
         Lease {
             trial,
-tenant: TenantId::Unconfined,
+            tenant: TenantId::Unconfined,
             cpu_millis,
             start_reported: false,
             is_recorded: false,

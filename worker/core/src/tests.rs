@@ -206,7 +206,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     }
 }
 
@@ -455,7 +455,7 @@ fn a_stale_worker_finishes_running_trials_and_rejoins() {
 fn a_new_daemon_restores_its_recorded_fences() {
     let mut harness = Harness::new();
     let record = |fence, state| RecoveredLease {
-tenant: Default::default(),
+        tenant: Default::default(),
         fence: Fence(fence),
         run: RunNo(1),
         path: format!("p{fence}").into(),

@@ -74,7 +74,8 @@ impl Broker {
 
     /// Starts the broker of this thread's tenant. Fails if its steps could bypass it.
     pub fn start(root: &Path, user: &RunAs) -> Result<Broker, Error> {
-        let is_open = |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
+        let is_open =
+            |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
         if let Some(socket) = engine_sockets().find(is_open) {
             let socket = socket.display();
             let message = format!("steps could use the container engine's socket {socket}");
@@ -115,7 +116,10 @@ pub fn engine_groups() -> impl Iterator<Item = u32> {
     engine_sockets().flat_map(fs::metadata).map(|socket| socket.gid())
 }
 
-#[expect(clippy::disallowed_methods, reason = "the process needs the daemon's access to the engine")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the process needs the daemon's access to the engine"
+)]
 fn accept(listener: &UnixListener, arguments: &[OsString]) {
     loop {
         let spawned = listener.accept().and_then(|(connection, _)| {
@@ -141,7 +145,11 @@ fn accept(listener: &UnixListener, arguments: &[OsString]) {
 }
 
 /// In a client: runs the command line `argv` in the specified container.
-pub async fn request(socket: &Path, spec: &ContainerSpec, argv: Vec<String>) -> Result<Reply, String> {
+pub async fn request(
+    socket: &Path,
+    spec: &ContainerSpec,
+    argv: Vec<String>,
+) -> Result<Reply, String> {
     let to_message = |error| format!("cannot use the worker's container broker: {error}");
     let mut declared = spec.variables.clone();
     declared.extend(["HOME", "XDG_CACHE_HOME"].map(str::to_owned));
@@ -175,7 +183,9 @@ fn connect(socket: &Path) -> io::Result<UnixStream> {
     let (_directory, socket) = short_socket_path(socket)?;
     loop {
         match UnixStream::connect(&socket) {
-            Err(error) if matches!(error.kind(), ConnectionRefused | NotFound | PermissionDenied) => {
+            Err(error)
+                if matches!(error.kind(), ConnectionRefused | NotFound | PermissionDenied) =>
+            {
                 std::thread::sleep(RETRY_DELAY);
             }
             connected => return connected,
@@ -253,7 +263,8 @@ impl Request {
             image = images::resolve(engine, &spec) => image?,
             _ = next_interrupt() => return Err("the step was stopped".to_owned()),
         };
-        let mut mounts = vec![Mount { source: Source::Host(root.clone()), target: root, is_read_only: false }];
+        let mut mounts =
+            vec![Mount { source: Source::Host(root.clone()), target: root, is_read_only: false }];
         let hide = |path: &PathBuf| Mount::hiding(path.clone(), self.hidden_dirs.contains(path));
         mounts.extend(spec.hidden.iter().map(hide));
         let mut body = client::create_body(&spec, self.process, user, mounts);

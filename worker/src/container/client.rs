@@ -4,14 +4,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::env;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType};
+use bollard::models::{
+    ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType,
+};
 use dagmar_common::code_identity;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
 use dagmar_supervisor::protocol::Usage;
 use rustix::termios::Termios;
+use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt;
 
@@ -111,8 +113,10 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
     let interrupts = supervisor_interrupts()?;
     let reaper = Reaper::start(&name)
         .map_err(|error| format!("cannot start the cleanup process: {error}"))?;
-    let mounts = mounts::mounts(spec).map_err(|error| format!("cannot prepare the mounts: {error}"))?;
-    let mut body = create_body(spec, ContainerProcess::of_step(&spec.variables, argv), &user, mounts);
+    let mounts =
+        mounts::mounts(spec).map_err(|error| format!("cannot prepare the mounts: {error}"))?;
+    let mut body =
+        create_body(spec, ContainerProcess::of_step(&spec.variables, argv), &user, mounts);
     // A container does not descend from its client, and would not inherit this.
     if rustix::thread::no_new_privs() == Ok(true) {
         forbid_privileges(&mut body);
@@ -135,7 +139,8 @@ pub async fn execute(
     let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let attach_stdin = spec.tools.is_some();
     let terminal = attach_stdin.then(|| TerminalGuard::change(Termios::make_raw)).flatten();
-    let body = ContainerCreateBody { image: Some(id.clone()), tty: Some(terminal.is_some()), ..body };
+    let body =
+        ContainerCreateBody { image: Some(id.clone()), tty: Some(terminal.is_some()), ..body };
     let to_message = |error| engine_message(&error);
     engine.create(name, body).await.map_err(to_message)?;
     let attached = engine.start(name, attach_stdin).await.map_err(to_message)?;

@@ -23,9 +23,9 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use broker::{BROKER_VARIABLE, Broker, engine_groups};
 use dagmar_common::code_identity;
 use engine::Engine;
-pub use broker::{BROKER_VARIABLE, Broker, engine_groups};
 pub use images::local_image_id;
 pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
 

@@ -3,10 +3,10 @@
 //! The reaper reads a pipe whose other end only the client holds. It carries the trial's marks, so
 //! the supervisor waits for it before reporting the end of the trial.
 
-use std::os::unix::net::UnixStream;
-use std::os::fd::{AsFd, OwnedFd};
-use std::net::Shutdown;
 use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 
@@ -35,7 +35,7 @@ impl Reaper {
         let child = run_as::command("/proc/self/exe")
             .arg0(REAPER_NAME)
             .args([ARGUMENT, REAPER_ARGUMENT])
-.args(container)
+            .args(container)
             // Its own process group shields it from signals to the client's group.
             .process_group(0)
             .stdin(Stdio::piped())

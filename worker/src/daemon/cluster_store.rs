@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dagmar_common::namespace::Namespace;
 use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::namespace::Namespace;
 use dagmar_proto::convert::{
     blob_chunk_from_wire, blob_chunks, digest_bytes, digests, from_status,
 };
@@ -56,7 +56,11 @@ struct CachedStore {
 }
 
 impl ClusterStore {
-    pub fn new(endpoints: &AddressList, credentials: &Credentials, namespace: Namespace) -> Result<Self, Error> {
+    pub fn new(
+        endpoints: &AddressList,
+        credentials: &Credentials,
+        namespace: Namespace,
+    ) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
         let (endpoints, credentials) = (endpoints.clone(), credentials.clone());

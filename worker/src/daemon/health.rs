@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use dagmar_common::namespace::NAMESPACES_DIR;
 use dagmar_common::lease::truncate_reason;
+use dagmar_common::namespace::NAMESPACES_DIR;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
@@ -14,7 +14,8 @@ use crate::executor::disk_use::{DiskCulprit, measure, start_search};
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
-const MONITORED_DIRS: [&str; 6] = ["workspaces", "scratch", "blobs", "work", "logs", NAMESPACES_DIR];
+const MONITORED_DIRS: [&str; 6] =
+    ["workspaces", "scratch", "blobs", "work", "logs", NAMESPACES_DIR];
 
 pub struct HealthCheck {
     directories: Vec<PathBuf>,
@@ -50,7 +51,8 @@ impl HealthCheck {
             }
         } else if let (Some((directory, _)), None) = (&found, &self.search) {
             // Without a thread, the next check tries again.
-            self.search = start_search(directory.clone(), self.min_free_bytes, driver.trial_files()).ok();
+            self.search =
+                start_search(directory.clone(), self.min_free_bytes, driver.trial_files()).ok();
         }
         let fault = found.map(|(directory, fault)| describe(&directory, fault));
         if fault != self.last_fault {

@@ -14,10 +14,10 @@ mod tenants;
 mod users;
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,14 +27,12 @@ use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
-use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after};
-use dagmar_common::limits::{
-    STEP_PROCESSES_DEFAULT
+use dagmar_common::lease::{
+    FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after,
 };
+use dagmar_common::limits::STEP_PROCESSES_DEFAULT;
 use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
 use dagmar_common::time::{BootTime, Span};
-use tenants::Tenants;
-use users::TaskUsers;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, config, host_name, systemd};
 use dagmar_storage::bucket::ObjectUrl;
@@ -47,7 +45,9 @@ use metrics::counter;
 use monitoring::{Monitor, Observation};
 use retirement::{Retirement, RetirementAction};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use tenants::Tenants;
 use tokio::sync::{oneshot, watch};
+use users::TaskUsers;
 
 use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
@@ -294,7 +294,7 @@ impl Daemon {
         loop {
             let now = clock::now();
             if self.health.run_if_due(now.boot, &mut self.driver) {
-self.driver.expire_homes();
+                self.driver.expire_homes();
                 self.monitor.update(self.observe());
             }
             let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
@@ -315,7 +315,9 @@ self.driver.expire_homes();
                         self.driver.disconnected(stream);
                         self.lease_stream.take_if(|(current, _)| *current == stream);
                     }
-                    DaemonEvent::RunsRemoved(namespace, blobs, reply) => self.purge(&namespace, &blobs, reply),
+                    DaemonEvent::RunsRemoved(namespace, blobs, reply) => {
+                        self.purge(&namespace, &blobs, reply)
+                    }
                     DaemonEvent::Wake => {}
                     DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
                     DaemonEvent::Detach => {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_common::namespace::Namespace;
 use crossbeam_channel::Sender;
 use dagmar_client::connection::Connection;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, WorkerId};
+use dagmar_common::namespace::Namespace;
 use dagmar_proto::convert::{digests, from_status, system_time, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -69,7 +69,7 @@ impl Removals {
             let removal = removal.map_err(|status| from_status(&status))?.into_inner();
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
-let namespace = Namespace::from_field(&removal.namespace)?;
+            let namespace = Namespace::from_field(&removal.namespace)?;
             let (segments, number) = (self.segments.clone(), removal.sequence);
             let cleaned =
                 tokio::task::spawn_blocking(move || purge_output(&segments, &removal)).await;

@@ -70,7 +70,11 @@ impl TenantSource for Tenants {
 
 impl Tenants {
     /// Starts all tenants that an earlier daemon had. Others start with their first trial.
-    pub fn start_driver(self, identity: WorkerIdentity, unconfined: TenantParts) -> Result<WorkerDriver, Error> {
+    pub fn start_driver(
+        self,
+        identity: WorkerIdentity,
+        unconfined: TenantParts,
+    ) -> Result<WorkerDriver, Error> {
         let existing = existing(&self.data_dir);
         if !self.users.can_separate()
             && let Some(other) = existing.iter().find(|it| !identity.namespaces.contains(it))
@@ -82,7 +86,8 @@ impl Tenants {
                 .with_help(format!("--namespace {other}    or another --data directory")));
         }
         let entered = unconfined.rights.enter();
-        let driver = WorkerDriver::start(identity, unconfined.config, unconfined.stages, self.waker());
+        let driver =
+            WorkerDriver::start(identity, unconfined.config, unconfined.stages, self.waker());
         drop(entered);
         let mut driver = driver.map_err(|error| {
             Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
@@ -106,7 +111,8 @@ impl Tenants {
         let rights = Arc::new(StepRights { user: user.map(Arc::new), confinement });
         let _entered = rights.enter();
 
-        let secrets = HostSecrets { grants: arguments.secrets.clone(), namespace: namespace.clone() };
+        let secrets =
+            HostSecrets { grants: arguments.secrets.clone(), namespace: namespace.clone() };
         let mut broker = None;
         if id.is_confined() {
             // Steps own its parent, and must not be able to keep the worker from starting.
@@ -280,4 +286,3 @@ fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsS
     let values = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
     values.filter_map(|(name, value)| Some((name, value?))).collect()
 }
-

@@ -74,7 +74,9 @@ impl TaskUsers {
     fn add(&mut self, namespace: Namespace, user: RunAs) -> Result<(), Error> {
         let shares_id = |other: &RunAs| other.uid == user.uid || other.gid == user.gid;
         if let Some((other, _)) = self.named.iter().find(|(_, other)| shares_id(other)) {
-            let message = format!("the namespaces `{other}` and `{namespace}` have the same user or primary group");
+            let message = format!(
+                "the namespaces `{other}` and `{namespace}` have the same user or primary group"
+            );
             return Err(Error::new(Code::Usage, message)
                 .with_help(format!("omitting `--task-user {namespace}:{}`", user.name)));
         }
@@ -87,8 +89,16 @@ impl TaskUsers {
     }
 
     /// The namespaces of a worker that has `requested` these, and whose token `allows` those.
-    pub fn served_namespaces(&self, requested: &[Namespace], allows: NamespaceSet) -> Result<NamespaceSet, Error> {
-        let wanted = if requested.is_empty() { allows } else { NamespaceSet::named_or_all(requested.to_vec()) };
+    pub fn served_namespaces(
+        &self,
+        requested: &[Namespace],
+        allows: NamespaceSet,
+    ) -> Result<NamespaceSet, Error> {
+        let wanted = if requested.is_empty() {
+            allows
+        } else {
+            NamespaceSet::named_or_all(requested.to_vec())
+        };
         match &wanted {
             _ if self.can_separate() => Ok(wanted),
             NamespaceSet::All => Ok(NamespaceSet::single(Namespace::DEFAULT)),
@@ -154,7 +164,12 @@ fn cannot_separate() -> Error {
 }
 
 /// Takes an ID for the tenant in `root`, the same one each time. None if the range is used up.
-fn claim(claims: &Path, root: &Path, range: &RangeInclusive<u32>, taken: &BTreeSet<u32>) -> io::Result<Option<u32>> {
+fn claim(
+    claims: &Path,
+    root: &Path,
+    range: &RangeInclusive<u32>,
+    taken: &BTreeSet<u32>,
+) -> io::Result<Option<u32>> {
     let file = root.join(UID_FILE);
     let earlier = fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
     // Starting at a hash also keeps workers apart that do not see each other's claims.

@@ -109,7 +109,8 @@ impl Tenant {
         let (sender, reports) = unbounded();
         let report_sender = ReportSender { reports: sender, wake: host.wake.clone() };
         let (logs, listener) = (host.logs.clone(), report_sender.clone().listener());
-        let runner = TrialRunner::adopt_or_start(logs, &config, host.cpu_millis, &stages, listener)?;
+        let runner =
+            TrialRunner::adopt_or_start(logs, &config, host.cpu_millis, &stages, listener)?;
         stages.link_executor(ExecutorLink {
             inherited: config.inherited_variables(),
             logs: Some(host.logs.clone()),
@@ -117,7 +118,18 @@ impl Tenant {
             shared_python: config.shared_python.clone(),
         });
         let (inputs, requests, deferred, fault) = Default::default();
-        let state = TenantState { host, config, runner, stages, reports, report_sender, inputs, requests, deferred, fault };
+        let state = TenantState {
+            host,
+            config,
+            runner,
+            stages,
+            reports,
+            report_sender,
+            inputs,
+            requests,
+            deferred,
+            fault,
+        };
         Ok(Tenant { rights, state, _broker: broker })
     }
 
@@ -153,12 +165,17 @@ impl<R: DerefMut> DerefMut for TenantGuard<R> {
 
 impl TenantState {
     /// Takes the leases of an earlier daemon. If it has crashed, they are also added to `crashed`.
-    pub fn recover(&mut self, id: &TenantId, crashed: &mut BTreeMap<Fence, LeaseState>) -> Vec<RecoveredLease> {
+    pub fn recover(
+        &mut self,
+        id: &TenantId,
+        crashed: &mut BTreeMap<Fence, LeaseState>,
+    ) -> Vec<RecoveredLease> {
         let (leftovers, adopted) = (self.runner.take_leftovers(), self.runner.take_adopted());
         if self.runner.follows_crash() {
             crashed.extend(leftovers.iter().filter_map(state_at_crash));
         }
-        let recover = |(fence, open)| recovered_lease(fence, id.clone(), open, adopted.get(&fence).copied());
+        let recover =
+            |(fence, open)| recovered_lease(fence, id.clone(), open, adopted.get(&fence).copied());
         leftovers.into_iter().map(recover).collect()
     }
 
@@ -276,7 +293,11 @@ impl TenantState {
     }
 
     /// Takes the listener's reports. If the supervisor died, a new one is started.
-    fn drain_reports(&mut self, eviction: Option<&Eviction>, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+    fn drain_reports(
+        &mut self,
+        eviction: Option<&Eviction>,
+        out: &mut Vec<DriverOutput>,
+    ) -> io::Result<()> {
         while let Ok(mut reports) = self.reports.try_recv() {
             if let Some(eviction) = eviction {
                 eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
@@ -366,8 +387,8 @@ impl TenantState {
             self.begin_after(awaited, admitted)?;
         }
         let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
-if !starts.is_empty() {
-self.fault = None;
+        if !starts.is_empty() {
+            self.fault = None;
             for report in self.runner.run(starts) {
                 if let TrialReport::StagingFailed { reason, .. } = &report {
                     self.fault = Some(reason.clone());
@@ -387,7 +408,7 @@ self.fault = None;
         if !self.inputs.is_empty() {
             (self.report_sender.wake)();
         }
-Ok(())
+        Ok(())
     }
 }
 
@@ -410,7 +431,12 @@ fn state_at_crash((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, LeaseSt
 
 /// The state of a trial that an earlier daemon left. Its processes were swept unless it was
 /// adopted.
-fn recovered_lease(fence: Fence, tenant: TenantId, open: OpenTrial, adopted: Option<ExitCause>) -> RecoveredLease {
+fn recovered_lease(
+    fence: Fence,
+    tenant: TenantId,
+    open: OpenTrial,
+    adopted: Option<ExitCause>,
+) -> RecoveredLease {
     let RecordedTrial { run, path, cpu_millis } = open.trial;
     let state = match (open.outcome, adopted) {
         (Some(outcome), _) => RecoveredState::Finished(outcome),

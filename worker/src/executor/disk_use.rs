@@ -1,11 +1,11 @@
 //! Finds the step that is filling a disk of its worker. Files are counted only when the disk is
 //! short of space, so steps pay nothing for it otherwise.
 
-use std::{fs, io};
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::{fs, io};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::record::display::{format_bytes, format_count};
@@ -22,7 +22,7 @@ const FILE_CLOCK_LAG_US: i64 = 10_000;
 /// The directories of one trial.
 #[derive(Clone)]
 pub(crate) struct TrialFiles {
-rights: Arc<StepRights>,
+    rights: Arc<StepRights>,
     /// Each with the state of its disk at the start.
     directories: Vec<(PathBuf, FileSystemStats)>,
     started_at: WallTime,
@@ -101,7 +101,7 @@ impl TrialFiles {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
         };
         let is_on_device = |path| fs::metadata(path).is_ok_and(|it| it.dev() == device);
-let _entered = self.rights.enter();
+        let _entered = self.rights.enter();
         run_as::impersonate(|| {
             let mut total = DiskUse::default();
             for (root, disk) in self.directories.iter().filter(|(path, _)| is_on_device(path)) {

@@ -31,7 +31,6 @@ use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
-use crate::task::homes::{RunHome, RunHomes};
 use super::command_line::{CommandLine, command_line};
 use super::disk_use::{DiskCulprit, TrialFiles};
 use super::gpus::GpuAllocator;
@@ -45,6 +44,7 @@ use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
 use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
+use crate::task::homes::{RunHome, RunHomes};
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::variables::{EDITABLE_ROOT, TRACE_REPORT, TRACED};
@@ -67,7 +67,7 @@ pub struct TrialRunner {
     /// Locked after `shared`.
     residents: Arc<Mutex<Residents>>,
     attempts: Option<Attempts>,
-homes: Option<Arc<RunHomes>>,
+    homes: Option<Arc<RunHomes>>,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
@@ -173,7 +173,7 @@ impl TrialRunner {
             secret_caches: config.secret_caches.clone(),
             residents: config.residents.clone(),
             attempts: config.attempts.clone(),
-homes: config.homes.clone(),
+            homes: config.homes.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
@@ -317,9 +317,9 @@ homes: config.homes.clone(),
         let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
         let attempt = attempt.transpose().map_err(write_failed)?;
         self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
-let home = self.acquire_home(start)?;
-let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
-let found = [&home_variables[..], &secrets.variables].concat();
+        let home = self.acquire_home(start)?;
+        let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
+        let found = [&home_variables[..], &secrets.variables].concat();
         let variables = &line.variables(&start.task, &self.environment, &found);
         let (pool, pending) = (self.residents().pool_of(fence), &mut trials.pending_requests);
         let prepared = match pool {
@@ -342,7 +342,7 @@ let found = [&home_variables[..], &secrets.variables].concat();
         let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
         let fork = (may_fork && pool.is_none()).then(|| {
             let home = &home_variables;
-trials.cold_steps.request_fork(python, start, project_dir, home, &mut additions, spawns)
+            trials.cold_steps.request_fork(python, start, project_dir, home, &mut additions, spawns)
         });
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = publishes(start, workspace.as_ref(), &output)?;
@@ -379,7 +379,7 @@ trials.cold_steps.request_fork(python, start, project_dir, home, &mut additions,
             publishes,
             workspace,
             attempt,
-home,
+            home,
         };
         trials.running.insert(fence, running);
         Ok(())

@@ -16,8 +16,6 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
-use crate::task::homes::RunHome;
-use crate::run_as;
 use super::StepLimits;
 use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
@@ -25,8 +23,10 @@ use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
+use crate::run_as;
 use crate::stages::{Attempt, EndedTrial, ResidentFiles, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
+use crate::task::homes::RunHome;
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
 use crate::trial_records::TrialRecords;
@@ -129,7 +129,7 @@ impl RunningTrial {
     pub(super) fn set_started(&mut self, at: WallTime, is_limited: bool) {
         let workspace = self.workspace.iter().map(|workspace| workspace.path().to_owned());
         let scratch = self.attempt.iter().map(|attempt| attempt.scratch.clone());
-let home = self.home.iter().map(|home| home.path().to_owned());
+        let home = self.home.iter().map(|home| home.path().to_owned());
         self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
         self.started_at = Some(at);
     }
@@ -149,7 +149,7 @@ impl Shared {
         let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, oom, limits });
         let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
         let work = run_as::inherit(move || follow_metrics(&weak, &logs));
-if let Err(error) = spawn_thread("metrics", work) {
+        if let Err(error) = spawn_thread("metrics", work) {
             tracing::warn!("metrics will appear only when their steps end: {error}");
         }
         shared

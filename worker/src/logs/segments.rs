@@ -308,7 +308,7 @@ impl Inner {
             let mut end = 0;
             let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
                 end = range.end;
-let attempt = self.attempts.get_mut(&fence).filter(|_| fences.contains(&fence));
+                let attempt = self.attempts.get_mut(&fence).filter(|_| fences.contains(&fence));
                 let Some(attempt) = attempt else { return };
                 attempt.segment = Some(number);
                 let (offset, length) = (range.start, (range.end - range.start) as u32);

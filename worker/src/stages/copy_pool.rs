@@ -10,10 +10,10 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::code_snapshot;
 use dagmar_supervisor::sync::lock;
 
-use crate::run_as;
 use super::project_copy::ProjectCopy;
 use super::workspaces::Workspaces;
 use crate::remove_dir::remove_all;
+use crate::run_as;
 
 /// How many copies are retained while idle. Each takes as much space as its project.
 const IDLE_COPIES_MAX: usize = 2;

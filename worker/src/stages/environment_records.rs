@@ -18,10 +18,10 @@ use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
 use tracing::{debug, warn};
 
-use crate::run_as;
 use super::workspaces::Workspaces;
 use super::{Attempt, Attempts};
 use crate::host_environment::{EnvironmentSource, StepLocation, Watched};
+use crate::run_as;
 use crate::task::variables::ENVIRONMENT_REPORT;
 use crate::virtual_environment::{self, VirtualEnvironment};
 
@@ -109,7 +109,7 @@ impl Attempts {
         recordings.insert(key, recording.clone());
         let workspaces = workspaces.clone();
         let work = run_as::inherit(move || workspaces.complete(&recording));
-if let Err(error) = spawn_thread("environment", work) {
+        if let Err(error) = spawn_thread("environment", work) {
             debug!("{error}; recording the environment when the step has ended");
         }
     }

@@ -13,8 +13,8 @@ use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::default_min_free_bytes;
 use tracing::warn;
 
-use crate::task::secret_grants::HostSecrets;
 use super::workspaces::Workspaces;
+use crate::task::secret_grants::HostSecrets;
 
 /// What a worker may read, and how much of its disk it may use.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ impl StorageSettings {
     pub fn single_user() -> StorageSettings {
         StorageSettings {
             allowed_inputs: AllowedInputs::Any,
-secrets: HostSecrets::default(),
+            secrets: HostSecrets::default(),
             cache_bytes_max: CACHE_BYTES_DEFAULT,
             min_free_bytes: Some(0),
         }

@@ -1,11 +1,11 @@
 //! The jobs of the stages, and the loop of the threads that run them.
 
-use std::thread::{self, JoinHandle};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -14,11 +14,11 @@ use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use tracing::warn;
 
-use crate::run_as;
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
 use super::workspaces::{PreparedWorkspace, Workspaces, trial_of};
 use crate::path_locks::PathLock;
+use crate::run_as;
 
 /// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
 pub(super) enum Job {
@@ -55,7 +55,10 @@ impl JobResult {
 }
 
 /// Starts a thread that can search a workspace recursively, down to the longest possible path.
-pub(super) fn spawn_stage_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+pub(super) fn spawn_stage_thread(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.to_owned()).stack_size(16 << 20).spawn(run_as::inherit(work))
 }
 

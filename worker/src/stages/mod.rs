@@ -62,8 +62,8 @@ pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
 pub use workspaces::{error_text, is_staging_failure, is_transient, single_line};
 
-use crate::task::homes::HOMES_DIR;
 use crate::path_locks::PathLocks;
+use crate::task::homes::HOMES_DIR;
 use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
 

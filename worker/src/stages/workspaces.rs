@@ -207,7 +207,9 @@ impl Workspaces {
         }
         let opened = match self.remote {
             None => BlobStore::open(&self.blobs)?,
-            Some(_) => BlobStore::open_cache(&self.blobs, self.cache_bytes_max.load(Ordering::Relaxed))?,
+            Some(_) => {
+                BlobStore::open_cache(&self.blobs, self.cache_bytes_max.load(Ordering::Relaxed))?
+            }
         };
         Ok(self.store.get_or_init(|| opened))
     }

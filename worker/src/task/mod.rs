@@ -2,12 +2,12 @@
 
 pub mod environment;
 pub mod exported_variables;
+pub mod homes;
 pub mod output_error;
 pub mod outputs;
 pub mod parameters;
 pub mod python;
 pub mod resident;
-pub mod homes;
 pub mod secret_cache;
 pub mod secret_grants;
 pub mod secrets;

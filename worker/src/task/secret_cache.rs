@@ -30,8 +30,8 @@ type Variables = [(OsString, OsString)];
 /// The secret caches of a tenant: one for each distinct workspace content in which commands run.
 #[derive(Debug, Default)]
 pub struct SecretCaches {
-host: Arc<HostSecrets>,
-caches: Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>,
+    host: Arc<HostSecrets>,
+    caches: Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>,
 }
 
 /// Everything about a trial that a command can see. Variables are the same for all trials of a
@@ -45,13 +45,13 @@ enum SecretCacheKey {
 }
 
 impl SecretCaches {
-pub fn new(host: HostSecrets) -> SecretCaches {
-SecretCaches { host: Arc::new(host), caches: Mutex::default() }
-}
+    pub fn new(host: HostSecrets) -> SecretCaches {
+        SecretCaches { host: Arc::new(host), caches: Mutex::default() }
+    }
 
     /// The cache that is valid for this trial.
     pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
-let new = || Arc::new(SecretCache { host: self.host.clone(), by_source: Mutex::default() });
+        let new = || Arc::new(SecretCache { host: self.host.clone(), by_source: Mutex::default() });
         if !start.task.secrets.all().any(|(source, _)| source.is_external()) {
             return new();
         }
@@ -90,7 +90,7 @@ impl SecretCacheKey {
 /// The cached secrets of all sources for one project.
 #[derive(Debug, Default)]
 pub struct SecretCache {
-pub(super) host: Arc<HostSecrets>,
+    pub(super) host: Arc<HostSecrets>,
     by_source: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
 }
 

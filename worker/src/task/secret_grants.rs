@@ -105,7 +105,8 @@ impl HostSecrets {
         let id = if location.is_empty() { format!("{prefix}{name}") } else { location.clone() };
         // An ARN can name any secret, so it must not pass for a name that starts with `a`.
         let covers = |granted: &String| {
-            id.starts_with(granted) && (granted.is_empty() || granted.contains(':') == id.contains(':'))
+            id.starts_with(granted)
+                && (granted.is_empty() || granted.contains(':') == id.contains(':'))
         };
         if grants.is_empty() && namespace.is_default()
             || grants.iter().filter_map(|grant| grant.to(namespace)).any(covers)

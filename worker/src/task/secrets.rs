@@ -16,8 +16,8 @@ use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::PackedStrings;
 use serde_json::Value as Json;
 
-use super::secret_grants::HostSecrets;
 use super::secret_cache::SecretCache;
+use super::secret_grants::HostSecrets;
 use crate::{run_as, untrusted_files};
 
 /// The directory of secrets that systemd gives to a service.
@@ -235,7 +235,7 @@ impl<'a> OpenSource<'a> {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
             OpenSource::HostFiles(_, host) if !host.has_file(name) => None,
-OpenSource::HostFiles(dir, _) => {
+            OpenSource::HostFiles(dir, _) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
                 let file = dagmar_storage::regular_file::open(&dir.join(name)).ok()?;

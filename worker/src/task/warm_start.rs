@@ -94,8 +94,8 @@ impl ColdSteps {
         additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
         // Preloaded modules remember these, so runs with their own homes share no server.
         for (name, value) in home {
-changes.push_entry(name, value);
-}
+            changes.push_entry(name, value);
+        }
         batch.push(&Request::Fork {
             fence: start.fence.0,
             environment: BASE_ID,

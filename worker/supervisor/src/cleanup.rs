@@ -180,8 +180,12 @@ impl Supervisor {
             self.tasks.iter().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
         for root in roots {
             // With `hidepid`, a process that is not dumpable has a pid and nothing else.
-let members = procfs::tree(root);
-            let in_running_group = members.iter().copied().filter_map(procfs::stat).any(|stat| groups.contains(&stat.group));
+            let members = procfs::tree(root);
+            let in_running_group = members
+                .iter()
+                .copied()
+                .filter_map(procfs::stat)
+                .any(|stat| groups.contains(&stat.group));
             let ended = match self.fence_of(root) {
                 Some(fence) => !self.tasks.iter().any(|task| task.marked_fence() == fence),
                 None => self.tasks.iter().next().is_none(),

@@ -263,7 +263,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         project: Arc::default(),
         in_place_snapshot: None,
         reuse: Default::default(),
-has_namespaces: false,
+        has_namespaces: false,
     }
 }
 

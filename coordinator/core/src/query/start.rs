@@ -79,7 +79,7 @@ impl State {
             code_snapshot: code,
             preceding_steps,
             reuse,
-has_namespaces: !self.namespaces().has_only_default(),
+            has_namespaces: !self.namespaces().has_only_default(),
             project,
             in_place_snapshot: context.in_place_snapshot,
         })

@@ -31,7 +31,7 @@ impl TrialRunner {
     /// Takes over the supervisor of an earlier daemon with all that runs there. If it is gone, what
     /// is left of its processes is killed, and a new supervisor is started.
     pub fn adopt_or_start(
-logs: Arc<LogStore>,
+        logs: Arc<LogStore>,
         config: &ExecutorConfig,
         cpu_millis: u32,
         stages: &Stages,
@@ -199,7 +199,7 @@ pub(in crate::executor) fn restore_running(
         }),
         workspace,
         attempt,
-home: config.homes.as_ref().zip(start).and_then(|(all, it)| all.acquire(it.name.run).ok()),
+        home: config.homes.as_ref().zip(start).and_then(|(all, it)| all.acquire(it.name.run).ok()),
     }
 }
 

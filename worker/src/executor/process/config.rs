@@ -10,7 +10,6 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
-use crate::task::homes::RunHomes;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::residents::Residents;
 use crate::executor::{StepLimits, exit_recovery};
@@ -18,6 +17,7 @@ use crate::resources::{self, VISIBLE_GPUS};
 use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, current_exe};
 use crate::task::environment::Environments;
+use crate::task::homes::RunHomes;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::thread_counts;
@@ -68,7 +68,7 @@ impl ExecutorConfig {
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
             attempts: None,
-homes: None,
+            homes: None,
             root,
             directory,
             environment: thread_counts::own_environment()

@@ -24,7 +24,6 @@ use dagmar_supervisor::sync::lock;
 use dagmar_tracer::{Layout, Observed};
 use tracing::warn;
 
-use crate::task::homes::HOMES_DIR;
 use super::container::MountedFiles;
 use super::contents::{Installations, SecretFiles};
 use super::key::Trial;
@@ -35,6 +34,7 @@ use crate::run_as;
 use crate::stages::catalog_put::OutputWriter;
 use crate::stages::workspaces::{Workspaces, error_text};
 use crate::stages::{Attempt, EndedTrial, Workspace};
+use crate::task::homes::HOMES_DIR;
 use crate::task::outputs::report_path;
 
 /// A longer reason is cut off.
@@ -123,7 +123,10 @@ impl Trial<'_> {
             let layout = Layout {
                 fresh_directory: fresh_directory.map(Path::to_owned),
                 project: self.project.to_owned(),
-homes: private.iter().find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR)).cloned(),
+                homes: private
+                    .iter()
+                    .find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR))
+                    .cloned(),
                 private,
                 state: state.filter(|state| state.starts_with(self.project)),
             };

@@ -1,8 +1,8 @@
 //! Tests of the copies of projects that wait for a trial.
 
-use crate::run_as::{RunAs, StepRights};
 use super::super::jobs::run_job;
 use super::*;
+use crate::run_as::{RunAs, StepRights};
 
 #[test]
 fn a_project_is_copied_ahead_for_the_next_trial() {
@@ -22,17 +22,13 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
 fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
-let _entered = Arc::new(StepRights { user: run_as.map(Arc::new), confinement: None }).enter();
+    let _entered = Arc::new(StepRights { user: run_as.map(Arc::new), confinement: None }).enter();
     let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
     let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
-    let mut stages = Stages::isolated(
-        directory.path(),
-        Box::new(remote),
-        StorageSettings::single_user(),
-        || (),
-    )
-    .unwrap();
+    let mut stages =
+        Stages::isolated(directory.path(), Box::new(remote), StorageSettings::single_user(), || ())
+            .unwrap();
     let ((job_queue, _), workspaces) =
         (stages.unstarted_channels.take().unwrap(), &stages.workspaces);
     let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);

@@ -20,7 +20,11 @@ dagmar_environment: {}
 dagmar_restore: false
 dagmar_authority_dir: ""
 
-# The bucket prefixes that steps can read as inputs, such as [s3://BUCKET/PREFIX].
+# The namespaces to which a worker is dedicated. By default it serves all.
+dagmar_worker_namespaces: []
+
+# The bucket prefixes that steps can read as inputs, such as [s3://BUCKET/PREFIX]. Write
+# NAMESPACE:URL for another namespace than `default`.
 dagmar_allowed_inputs: []
 
 # The prefixes that pipelines can watch for new objects, such as [s3://BUCKET/PREFIX].

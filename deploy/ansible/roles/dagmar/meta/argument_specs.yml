@@ -23,6 +23,10 @@ argument_specs:
       dagmar_authority_dir:
         description: Directory on the control node with authority.pem and authority.key, for a restore.
         type: str
+      dagmar_worker_namespaces:
+        description: Namespaces to which a worker is dedicated.
+        type: list
+        elements: str
       dagmar_allowed_inputs:
         description: Bucket prefixes that steps can read as inputs.
         type: list

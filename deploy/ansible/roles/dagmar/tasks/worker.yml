@@ -11,6 +11,7 @@
       --metrics-listen {{ dagmar_worker_metrics_listen }}
       {{ '--cache-size ' ~ dagmar_cache_size if dagmar_cache_size else '' }}
       {{ '--allow-input ' ~ dagmar_allowed_inputs | join(',') if dagmar_allowed_inputs else '' }}
+      {{ dagmar_worker_namespaces | map('regex_replace', '^', '--namespace ') | join(' ') }}
       {{ dagmar_worker_options }}
 
 - name: Look for the certificate of this worker

@@ -1,0 +1,284 @@
+//! Namespaces on one worker that runs as root, checked with canaries from inside steps.
+
+use std::fs;
+
+use rustix::process::Signal;
+use serde_json::{Value as Json, json};
+use tempfile::TempDir;
+
+use crate::containers::Engine;
+use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::cluster::Cluster;
+use crate::support::isolation::{cluster, run, set_mode, start_worker};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
+use crate::tools::require_root;
+
+const AS_NOBODY: [&str; 2] = ["--task-user", "65534"];
+/// Keeps a step running until the test lets it go.
+const HOLD: &str = "echo ready; until [ -e HOST/go ]; do sleep 0.05; done";
+/// The users of namespaces may be unable to read the Python in root's PATH.
+const SYSTEM_PATH: (&str, &str) = ("PATH", "/usr/bin:/bin");
+
+/// A cluster with one worker. Runs are written `NAMESPACE/ID`, and have one step.
+struct Teams(Cluster);
+
+impl Teams {
+    fn only_default(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
+        require_root();
+        Teams(cluster(&[&AS_NOBODY, flags].concat(), &[&[SYSTEM_PATH], variables].concat()))
+    }
+
+    fn start(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
+        let teams = Teams::only_default(flags, variables);
+        teams.create_namespaces();
+        teams
+    }
+
+    fn create_namespaces(&self) {
+        for name in ["ml", "etl"] {
+            assert_success(self.0.dagmar(&["namespace", "create", name]));
+        }
+    }
+
+    fn submit_pipeline(&self, name: &str, pipeline: &Json) {
+        let (namespace, id) = name.split_once('/').expect("it has a namespace");
+        let flags = ["--namespace", namespace, "--run-id", id, "--detach"];
+        assert_success(run(&self.0, &pipeline.to_string(), &flags));
+    }
+
+    fn submit(&self, name: &str, step: Json) {
+        self.submit_pipeline(name, &json!({"steps": {"a": step}}));
+    }
+
+    fn dagmar(&self, command: &str, name: &str) -> CommandOutput {
+        let (namespace, id) = name.split_once('/').expect("it has a namespace");
+        self.0.dagmar(&[command, id, "--namespace", namespace])
+    }
+
+    fn await_text(&self, command: &str, name: &str, text: &str) -> String {
+        let output = || self.dagmar(command, &format!("{name}/a")).out;
+        wait_until(text, || Some(output()).filter(|output| output.contains(text)))
+    }
+
+    /// Waits for a run to succeed, and returns its output.
+    #[track_caller]
+    fn finish(&self, name: &str) -> String {
+        let (ended, logs) = (self.dagmar("wait", name), self.dagmar("logs", &format!("{name}/a")));
+        assert_eq!(ended.code, Some(0), "{name}: {ended:?} {logs:?}");
+        logs.out
+    }
+
+    #[track_caller]
+    fn shell(&self, name: &str, script: &str) -> String {
+        self.submit(name, json!({"command": script}));
+        self.finish(name)
+    }
+
+    fn restart_worker(&mut self) {
+        Cluster::kill(&mut self.0.worker);
+        start_worker(&mut self.0, &AS_NOBODY);
+    }
+}
+
+impl Drop for Teams {
+    fn drop(&mut self) {
+        if let Some(worker) = self.0.worker.take() {
+            worker.signal(Signal::INT);
+            eprintln!("{}", worker.wait().err);
+        }
+    }
+}
+
+/// Leaves canaries wherever a step keeps something, and prints their paths.
+const VICTIM: &str = r#"
+for file in $PWD/file $HOME/file $TMPDIR/file $XDG_CACHE_HOME/file $DAGMAR_SCRATCH/file HOST/$$; do
+  echo canary >$file; echo $file
+done
+echo $DAGMAR_PARAMETERS /proc/$$/cmdline /proc/$$/environ /proc/$$/cwd/file
+echo $$ >HOST/pid
+"#;
+
+#[test]
+fn a_step_reaches_no_file_or_process_of_another_namespace() {
+    let teams = Teams::start(&[], &[]);
+    for (victim, other) in [("ml", "etl"), ("etl", "default"), ("default", "ml")] {
+        let (name, step) = (format!("{victim}/r"), json!({"command": format!("{VICTIM}{HOLD}")}));
+        teams.submit_pipeline(&name, &json!({"parameters": {"p": "canary"}, "steps": {"a": step}}));
+        let paths =
+            teams.await_text("logs", &name, "ready").replace("ready", "").replace('\n', " ");
+        let pid = teams.0.project.read("host/pid");
+        teams.0.project.remove("host/pid");
+        let probe = format!(
+            "exec 2>/dev/null; grep -l canary {paths} || true; ! kill -0 {} || echo signal",
+            pid.trim()
+        );
+        assert_eq!(teams.shell(&format!("{other}/spy"), &probe), "", "{other} reaches {victim}");
+        assert_eq!(teams.shell(&format!("{victim}/control"), &probe).lines().count(), 11);
+    }
+}
+
+#[test]
+fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
+    let teams = Teams::start(&[], &[]);
+    let script =
+        "for it in HOME TMPDIR XDG_CACHE_HOME; do mkdir $(printenv $it)/x 2>&- || echo $it; done";
+    let found = ["ml/a", "ml/b", "etl/a"].map(|name| teams.shell(name, script));
+    assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
+    teams.0.project.write("work.py", "import os\ndef f(): os.mkdir(os.path.expanduser('~/x'))");
+    for name in ["ml/c", "ml/d"] {
+        teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
+        teams.finish(name);
+    }
+    assert_success(teams.dagmar("rm", "etl/a"));
+    let homes = || teams.0.project.list("w/namespaces/etl/homes");
+    wait_until("the home is removed", || homes().is_empty().then_some(()));
+}
+
+#[test]
+fn default_is_confined_once_the_cluster_has_another_namespace() {
+    let shared = TempDir::new_in("/run").expect("root can");
+    set_mode(shared.path(), 0o777);
+    let shared = shared.path().display();
+    let teams = Teams::only_default(&["--allow-write", &format!("ml:{shared}")], &[]);
+    let probe = format!(
+        "echo $(grep NoNewPrivs /proc/self/status) $(umask) $(touch {shared}/$$ 2>&- && echo wrote)"
+    );
+    teams.submit("default/old", json!({"command": format!("echo >~/left; {HOLD}; {probe}")}));
+    teams.await_text("logs", "default/old", "ready");
+    teams.create_namespaces();
+    assert_eq!(teams.shell("default/new", &probe), "NoNewPrivs: 1 0077\n");
+    assert_eq!(teams.shell("ml/new", &probe), "NoNewPrivs: 1 0077 wrote\n");
+    let readable = "cd HOST/../w; find . work/left worker logs blobs supervisor workspaces namespaces \
+                    namespaces/ml/supervisor -maxdepth 0 '(' -readable -o -writable ')' \
+                    ! '(' -type s ! -writable ')' 2>&- || true";
+    assert_eq!(teams.shell("ml/spy", readable), "");
+    teams.0.project.write("host/go", "");
+    assert_eq!(teams.finish("default/old"), "ready\nNoNewPrivs: 0 0022 wrote\n");
+}
+
+#[test]
+fn secrets_exist_only_for_the_namespaces_that_they_are_granted_to() {
+    let files = TestProject::new();
+    files.write("KEY", "canary-in-file");
+    set_mode(&files.path(""), 0o700);
+    let directory = files.path("").display().to_string();
+    let variables = [("KEY", "canary-in-variable"), ("CREDENTIALS_DIRECTORY", &directory)];
+    let teams = Teams::start(&["--secret", "ml:KEY", "--secret-file", "ml:KEY"], &variables);
+    let helper = "grep -q 'NoNewPrivs:.1' /proc/self/status && printenv KEY";
+    let step = json!({"secrets": ["KEY"], "command": "echo ${#KEY}"});
+    for (id, secrets, length, refusal) in [
+        ("env", json!({"type": "env"}), "18\n", "--secret"),
+        ("files", json!({"type": "files"}), "14\n", "the secret `KEY`"),
+        (
+            "command",
+            json!({"type": "command", "config": {"command": helper}}),
+            "18\n",
+            "cannot read secret",
+        ),
+    ] {
+        let pipeline = json!({"secrets": secrets, "steps": {"a": step}});
+        let [granted, other] = ["ml", "etl"].map(|namespace| format!("{namespace}/{id}"));
+        teams.submit_pipeline(&granted, &pipeline);
+        assert_eq!(teams.finish(&granted), length);
+        teams.submit_pipeline(&other, &pipeline);
+        teams.await_text("why", &other, refusal);
+    }
+    assert!(!teams.0.project.contains("c", "canary-in"));
+    set_mode(&files.path(""), 0o755);
+    teams.submit("default/open", json!({"command": "true"}));
+    teams.await_text("why", "default/open", "could read the secrets of other namespaces");
+}
+
+#[test]
+fn a_restarted_worker_adopts_the_steps_of_all_namespaces() {
+    let mut teams = Teams::start(&[], &[]);
+    let step = json!({
+        "command": format!("id -u; {HOLD}; echo $DAGMAR_ATTEMPT | tee ~/out out"),
+        "catalog": {"put": ["out"]},
+        "idempotent": false,
+    });
+    let before = ["ml/r", "etl/r"].map(|name| {
+        teams.submit(name, step.clone());
+        teams.await_text("logs", name, "ready")
+    });
+    assert_ne!(before[0], before[1]);
+    teams.restart_worker();
+    assert_eq!(teams.shell("ml/later", "id -u; echo ready"), before[0]);
+    teams.0.project.write("host/go", "");
+    assert_eq!(["ml/r", "etl/r"].map(|name| teams.finish(name)), before.map(|it| it + "1\n"));
+}
+
+#[test]
+fn a_step_that_kills_its_supervisor_disturbs_no_other_namespace() {
+    let teams = Teams::start(&[], &[]);
+    teams.submit("ml/r", json!({"command": HOLD, "idempotent": false}));
+    teams.await_text("logs", "ml/r", "ready");
+    teams.shell("etl/r", "if mkdir HOST/once 2>&-; then kill -9 $PPID $$; fi");
+    teams.0.project.write("host/go", "");
+    teams.finish("ml/r");
+}
+
+#[test]
+fn results_are_cached_within_a_namespace() {
+    let teams = Teams::start(&[], &[]);
+    let command = "echo $DAGMAR_FENCE >$TMPDIR/fence; cat $TMPDIR/fence";
+    let [first, second, other] = ["ml/a", "ml/b", "etl/a"].map(|name| {
+        teams.submit(name, json!({"command": command, "cache": true}));
+        teams.finish(name)
+    });
+    assert!(second.contains(&first) && !other.contains(&first), "{first} {second} {other}");
+}
+
+#[test]
+fn namespaces_never_hold_the_same_gpu() {
+    let teams = Teams::start(&["--resource", "gpus=2"], &[]);
+    teams.0.project.write("work.py", "import os\ndef f(): print(os.getpid(), 'loaded')");
+    let resident = json!({"command_type": "python", "command": "work.f", "reuse": true, "resources": {"gpus": 2}});
+    // The process stays for the last step.
+    let mut steps = json!({"a": resident, "b": {"needs": ["a"], "command": HOLD}, "c": resident});
+    steps["c"]["needs"] = json!(["b"]);
+    teams.submit_pipeline("default/r", &json!({"steps": steps}));
+    let pid = teams.await_text("logs", "default/r", "loaded").replace(" loaded\n", "");
+    let command = format!("echo $CUDA_VISIBLE_DEVICES; {HOLD}");
+    let gpus = ["ml/r", "etl/r"].map(|name| {
+        teams.submit(name, json!({"command": command, "resources": {"gpus": 1}}));
+        teams.await_text("logs", name, "ready")
+    });
+    assert_eq!(gpus, ["0\nready\n", "1\nready\n"]);
+    assert!(fs::metadata(format!("/proc/{pid}")).is_err());
+}
+
+#[test]
+fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
+    let engine = Engine::start();
+    let socket = engine.project.path("socket").display().to_string();
+    let mut teams = Teams::start(&[], &[("DOCKER_HOST", &format!("unix://{socket}"))]);
+    teams.shell("etl/r", &format!("test -e {socket} && test ! -w {socket}"));
+    let uid = teams.shell("ml/process", "id -u");
+    let command =
+        "id -u; cat /image /proc/self/status; echo $HOME/../../../*; echo n=1 >$DAGMAR_OUTPUT
+                   echo ready; until [ -e $XDG_CACHE_HOME/$DAGMAR_RUN ]; do sleep 0.05; done";
+    let step = json!({"container": "tools:1", "command": command, "idempotent": false});
+    for name in ["ml/adopted", "ml/cancelled"] {
+        teams.submit(name, step.clone());
+        teams.await_text("logs", name, "ready");
+    }
+    teams.restart_worker();
+    teams.shell("ml/release", "touch $XDG_CACHE_HOME/adopted");
+    let output = teams.finish("ml/adopted");
+    assert!(output.starts_with(&uid) && !output.contains("/etl"), "{output}");
+    for expected in ["made of tools", "NoNewPrivs:\t1", "CapBnd:\t0000000000000000", "../ml\n"] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+    assert_success(teams.dagmar("cancel", "ml/cancelled"));
+    teams.dagmar("wait", "ml/cancelled");
+    assert_eq!(engine.containers(), "");
+}
+
+#[test]
+fn a_worker_that_cannot_separate_refuses_several_namespaces() {
+    require_root();
+    let worker = ["worker", "--join", "127.0.0.1:1", "--task-user", "root"];
+    let arguments = [&worker[..], &["--namespace", "ml", "--namespace", "etl"]].concat();
+    assert_exit(TestProject::new().dagmar(&arguments), 2, &["can serve only one namespace"]);
+}
