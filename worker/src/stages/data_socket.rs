@@ -141,7 +141,7 @@ fn accept(listener: &UnixListener, key: Key, workspaces: &Weak<Workspaces>) {
             Ok((stream, _)) => {
                 let Some(workspaces) = workspaces.upgrade() else { return };
                 // If a connection ends early, its client makes another.
-                drop(spawn_stage_thread("data", move || serve(&workspaces, key, &stream)));
+                drop(spawn_stage_thread("data", move || drop(serve(&workspaces, key, &stream))));
             }
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => return,
             Err(_) => std::thread::sleep(RETRY_DELAY),
