@@ -108,6 +108,8 @@ install_system_test_tools() {
     npm install --silent --ignore-scripts --prefix "$scratch/azurite" azurite@3.35.0
     export DAGMAR_AZURITE=$scratch/azurite/node_modules/.bin/azurite-blob
   fi
+  # For oidc-provider, which the tests of the web UI use too.
+  [ -d web/node_modules/oidc-provider ] || npm ci --silent --prefix web
   if [ -z "${DAGMAR_PYTHON:-}" ]; then
     python3 -m venv "$scratch/python"
     "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mlflow \

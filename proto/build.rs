@@ -29,6 +29,7 @@ const FILES: &[&str] = &[
     "dagmar/v1/cluster.proto",
     "dagmar/v1/peer.proto",
     "dagmar/v1/web.proto",
+    "dagmar/v1/login.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -153,7 +153,7 @@ pub struct MemberName {
 }
 
 const SCHEME: &str = "dagmar://";
-const NAME_BYTES_MAX: usize = 64;
+pub const NAME_BYTES_MAX: usize = 64;
 
 impl MemberName {
     pub fn parse(uri: &str) -> Option<MemberName> {

@@ -21,6 +21,10 @@ authority:
   # A Secret with authority.pem and authority.key. By default the first coordinator creates them.
   existingSecret: ""
 
+sso:
+  # A Secret with sso.toml, the identity providers for single sign-on, and with their CA files.
+  existingSecret: ""
+
 service:
   type: ClusterIP
   port: 7420

@@ -27,11 +27,18 @@ variable "watched_prefixes" {
   description = "Prefixes that pipelines can watch for new objects, such as s3://BUCKET/PREFIX"
 }
 
+variable "sso" {
+  type        = string
+  default     = ""
+  description = "Identity providers for single sign-on, as a template of the file of --sso"
+}
+
 locals {
   alone   = ["coordinator", "--data", "/data", "--listen", "0.0.0.0:7420"]
   members = length(var.members) > 0 ? ["--members", join(",", var.members)] : []
   store   = var.store != "" ? ["--store", var.store] : []
   watched = [for url in var.watched_prefixes : "--allow-input=${url}"]
+  sso     = var.sso != "" ? ["--sso", "$${NOMAD_SECRETS_DIR}/sso.toml"] : []
 }
 
 job "dagmar-coordinator" {
@@ -98,7 +105,16 @@ job "dagmar-coordinator" {
       config {
         image        = var.image
         network_mode = "host"
-        args         = concat(local.alone, local.members, local.store, local.watched)
+        args         = concat(local.alone, local.members, local.store, local.watched, local.sso)
+      }
+
+      dynamic "template" {
+        for_each = compact([var.sso])
+
+        content {
+          data        = template.value
+          destination = "secrets/sso.toml"
+        }
       }
 
       volume_mount {

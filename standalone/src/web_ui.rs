@@ -14,6 +14,7 @@ use dagmar_api::{RunService, new_request_id};
 use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
 use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_coordinator::grpc::blobs::ClusterBlobs;
 use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::pools::PoolGrpc;
@@ -149,26 +150,40 @@ fn run_routes(runs: Arc<dyn RunService>) -> Routes {
         .add_service(RunGrpc::diagram_server(runs))
 }
 
-/// Accepts only requests with this server's token, which other users of the machine do not have.
-/// The token authorizes only the methods of the web UI, not everything that its user may do.
-/// A signed URL needs no token.
 async fn authorize(
     State(secrets): State<Arc<(Option<LocalToken>, UrlSigner)>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let (token, signer) = &*secrets;
+    match check_access(token.as_ref(), signer, &request) {
+        Ok(Some(namespace)) => drop(request.extensions_mut().insert(namespace)),
+        Ok(None) => {}
+        Err(error) => return json::error_response(&error).map(axum::body::Body::new),
+    }
+    next.run(request).await
+}
+
+/// Accepts only requests with this server's token, which other users of the machine do not have.
+/// The token authorizes only the methods of the web UI, not everything that its user may do.
+/// A signed URL needs no token. Returns the namespace that the request names.
+fn check_access(
+    token: Option<&LocalToken>,
+    signer: &UrlSigner,
+    request: &Request,
+) -> Result<Option<Namespace>, Error> {
     if web::is_signed_url(request.uri().path()) {
-        return match signer.verify(request.uri(), clock::wall()) {
-            Ok(_) => next.run(request).await,
-            Err(error) => json::error_response(&error).map(axum::body::Body::new),
-        };
+        let grant = signer.verify(request.uri(), clock::wall())?;
+        return Namespace::from_field(&grant.namespace).map(Some);
     }
     let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
-    let is_authenticated = token.as_ref().is_some_and(|it| header.is_some_and(|h| it.matches(h)));
+    let is_authenticated = token.is_some_and(|it| header.is_some_and(|h| it.matches(h)));
     let path = request.uri().path();
     if web::is_static_asset(path) || (is_authenticated && web::is_ui_method(path)) {
-        return next.run(request).await;
+        let name = request.headers().get(NAMESPACE_HEADER);
+        return name
+            .map(|it| Namespace::parse(&String::from_utf8_lossy(it.as_bytes())))
+            .transpose();
     }
     let error = if is_authenticated {
         Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", sanitize(path)))
@@ -178,5 +193,5 @@ async fn authorize(
         Error::new(Code::Forbidden, "missing or invalid token")
             .with_help("open the full URL printed by `dagmar ui`")
     };
-    json::error_response(&error).map(axum::body::Body::new)
+    Err(error)
 }

@@ -32,6 +32,7 @@ mod outages;
 mod postgres;
 mod s3;
 mod s3_uploads;
+mod sso;
 mod step_functions;
 mod systemd;
 mod task_user;

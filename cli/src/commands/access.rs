@@ -92,7 +92,7 @@ fn save_api_token(
     let token = ApiToken::find(token_file)?;
     let token = token.ok_or_else(|| connection::no_api_token_error(&url.first()))?;
     let caller = Client::connect(url, &Credentials::ApiToken(token.clone()))?.caller()?;
-    contexts::save_token(name, url, &token)?;
+    contexts::save_token(name, url, &token, None)?;
     Ok(caller)
 }
 

@@ -23,7 +23,17 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Automate", &["deploy", "pipeline", "backfill", "schedule", "pool"]),
     (
         "Cluster",
-        &["dev", "coordinator", "worker", "cluster", "namespace", "token", "member", "context"],
+        &[
+            "dev",
+            "coordinator",
+            "worker",
+            "cluster",
+            "namespace",
+            "token",
+            "member",
+            "context",
+            "login",
+        ],
     ),
     ("Other", &["help", "doctor", "completion", "version"]),
 ];

@@ -21,6 +21,7 @@ mod help;
 mod import;
 mod init;
 mod lint;
+mod login;
 mod logs;
 mod ls;
 mod member;
@@ -184,6 +185,8 @@ pub enum Command {
     Member(member::MemberArguments),
     /// Join clusters and manage the saved contexts for --on
     Context(access::ContextArguments),
+    /// Sign in to a cluster with single sign-on
+    Login(login::LoginArguments),
 
     /// Show help on a command, a guide, an error code or a pipeline key
     Help(help::HelpArguments),
@@ -285,6 +288,7 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Token(arguments) => token::execute(session, on, token_file, &arguments.action),
         Command::Member(arguments) => member::execute(session, on, token_file, &arguments.action),
         Command::Context(arguments) => access::context(session, token_file, &arguments.action),
+        Command::Login(arguments) => login::execute(session, arguments, on),
         Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {
             let cluster = on.map(|on| connect_or_local(Some(on), token_file)).transpose()?;
@@ -345,8 +349,10 @@ impl Command {
             Namespace(_) => CommandScope::None,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
-            | Token(_) | Member(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version
-            | Man(_) | Supervisor | Send(_) | Schedule(_) => CommandScope::None,
+            | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
+            | Completion(_) | Version | Man(_) | Supervisor | Send(_) | Schedule(_) => {
+                CommandScope::None
+            }
         }
     }
 

@@ -22,6 +22,7 @@ use crate::connection::{
 const CERTIFICATE_EXTENSION: &str = "pem";
 const TOKEN_EXTENSION: &str = "token";
 const NAMESPACE_EXTENSION: &str = "namespace";
+const AUTHORITY_PREFIX: &str = "authority: ";
 
 /// A saved cluster.
 pub struct SavedContext {
@@ -31,6 +32,12 @@ pub struct SavedContext {
     pub credentials: Credentials,
     pub role: Option<Role>,
     pub expires_at: WallTime,
+}
+
+impl SavedContext {
+    pub(crate) fn has_any_of(&self, addresses: &AddressList) -> bool {
+        self.addresses.iter().flat_map(AddressList::all).any(|it| addresses.all().contains(&it))
+    }
 }
 
 /// The cluster that `DAGMAR_ADDR` selects, as a context name or a list of addresses.
@@ -70,13 +77,10 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Crede
 
 /// The credentials of the first context that has one of these addresses.
 fn saved_credentials(addresses: &AddressList) -> Option<Credentials> {
-    let (directory, requested) = (directory().ok()?, addresses.all());
+    let directory = directory().ok()?;
     let mut contexts =
         names(&directory).into_iter().filter_map(|name| read(&directory, &name).ok()?);
-    let is_match = |context: &SavedContext| {
-        context.addresses.iter().flat_map(AddressList::all).any(|it| requested.contains(&it))
-    };
-    contexts.find(is_match).map(|context| context.credentials)
+    contexts.find(|context| context.has_any_of(addresses)).map(|context| context.credentials)
 }
 
 /// Saves a context with the certificate that `join` writes to the given path.
@@ -91,10 +95,17 @@ pub fn save_certificate(
     Ok(path)
 }
 
-/// Saves a context with an API token.
-pub fn save_token(name: &str, addresses: &AddressList, token: &ApiToken) -> Result<(), Error> {
+/// Saves a context with an API token. Addresses other than a URL need the hash of the cluster's CA.
+pub fn save_token(
+    name: &str,
+    addresses: &AddressList,
+    token: &ApiToken,
+    authority: Option<&str>,
+) -> Result<(), Error> {
     let directory = prepare_directory(name)?;
-    let text = format!("{ADDRESS_PREFIX}{}\n{}", addresses.to_comma_separated(), token.expose());
+    let mut text =
+        format!("{ADDRESS_PREFIX}{}\n{}", addresses.to_comma_separated(), token.expose());
+    text.extend(authority.map(|hash| format!("\n{AUTHORITY_PREFIX}{hash}")));
     write_private_file(&file(&directory, name, TOKEN_EXTENSION), &text)?;
     remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
 }
@@ -187,26 +198,35 @@ fn read(directory: &Path, name: &str) -> Result<Option<SavedContext>, Error> {
         return Ok(None);
     }
     let text = std::fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
-    let (addresses, token) = parse_token_file(&text).ok_or_else(|| {
+    parse_token_file(name, &text).map(Some).ok_or_else(|| {
         Error::new(Code::Damaged, format!("{} is not a valid context file", path.display()))
             .with_help(format!("dagmar context add {name} https://HOST --token-file FILE"))
-    })?;
-    Ok(Some(SavedContext {
-        name: name.to_owned(),
-        addresses: Some(addresses),
-        role: Some(token.role),
-        expires_at: token.expires_at,
-        credentials: Credentials::ApiToken(token),
-    }))
+    })
 }
 
-fn parse_token_file(text: &str) -> Option<(AddressList, ApiToken)> {
-    let (addresses, token) = text.strip_prefix(ADDRESS_PREFIX)?.split_once('\n')?;
-    Some((AddressList::parse_target(addresses).ok()?, ApiToken::parse(token)?))
+fn parse_token_file(name: &str, text: &str) -> Option<SavedContext> {
+    let mut lines = text.lines();
+    let addresses = AddressList::parse_target(lines.next()?.strip_prefix(ADDRESS_PREFIX)?).ok()?;
+    let token = ApiToken::parse(lines.next()?)?;
+    let (role, expires_at) = (Some(token.role), token.expires_at);
+    let credentials = match addresses.first().scheme {
+        Scheme::Https => Credentials::ApiToken(token),
+        Scheme::Direct => {
+            let authority = lines.next()?.strip_prefix(AUTHORITY_PREFIX)?.to_owned();
+            Credentials::PinnedToken { token, authority }
+        }
+    };
+    Some(SavedContext {
+        name: name.to_owned(),
+        addresses: Some(addresses),
+        credentials,
+        role,
+        expires_at,
+    })
 }
 
 /// Validates the name of a context, and creates the directory for its file.
-fn prepare_directory(name: &str) -> Result<PathBuf, Error> {
+pub(crate) fn prepare_directory(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
         let message = format!("invalid context name \"{}\"", sanitize(name));
         return Err(Error::new(Code::Usage, message)

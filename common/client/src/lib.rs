@@ -5,6 +5,7 @@
 mod client;
 pub mod connection;
 pub mod contexts;
+pub mod login;
 pub mod socket;
 
 pub use client::{Client, is_process_stopped, runtime};

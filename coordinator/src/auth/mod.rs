@@ -6,6 +6,7 @@ pub mod caller;
 pub mod credential;
 pub mod local_token;
 pub mod members;
+pub(crate) mod oidc;
 pub(crate) mod rules;
 pub(crate) mod tls;
 pub mod view;

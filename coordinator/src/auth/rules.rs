@@ -75,18 +75,23 @@ pub(super) fn check(
         }
         Caller::Local | Caller::Anonymous => return Ok(()),
     };
+    if permits(rule, member, namespace) {
+        return Ok(());
+    }
+    Err(missing_role_error(rule, member, namespace))
+}
+
+/// Whether a member's roles satisfy a rule.
+pub(crate) fn permits(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> bool {
     let role = match rule.scope {
-        Scope::Public => return Ok(()),
+        Scope::Public => return true,
         _ if member.role.is_for_machines() => Some(member.role),
         Scope::Any => member.grants.highest_role(),
         Scope::Namespace => member.grants.role_in(namespace),
         Scope::EveryNamespace => member.role_everywhere,
         Scope::Cluster | Scope::Unspecified => member.grants.cluster,
     };
-    if role.is_some_and(|role| rule.allows(role)) {
-        return Ok(());
-    }
-    Err(missing_role_error(rule, member, namespace))
+    role.is_some_and(|role| rule.allows(role))
 }
 
 fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> Error {

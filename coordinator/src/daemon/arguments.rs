@@ -15,6 +15,7 @@ use dagmar_integrations::web_url::WebUrl;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
 
+use crate::auth::oidc::IdentityProviders;
 use crate::auth::tls::PublicCertificate;
 
 /// How a coordinator daemon is started.
@@ -49,6 +50,9 @@ pub struct CoordinatorArguments {
     /// Private key (PEM) of --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     pub tls_key: Option<PathBuf>,
+    /// TOML file with the identity providers for single sign-on; see `dagmar help sso`
+    #[arg(long, value_name = "FILE", env = "DAGMAR_SSO", global = true)]
+    pub sso: Option<PathBuf>,
     /// URL of the web UI, for the links in alerts [default: this coordinator's address]
     #[arg(long, value_name = "URL", value_parser = WebUrl::parse, global = true)]
     pub ui_url: Option<WebUrl>,
@@ -143,6 +147,10 @@ pub enum CoordinatorAction {
 }
 
 impl CoordinatorArguments {
+    pub(super) fn identity_providers(&self) -> Result<IdentityProviders, Error> {
+        Ok(self.sso.as_deref().map(IdentityProviders::load).transpose()?.unwrap_or_default())
+    }
+
     pub(super) fn public_certificate(&self) -> Result<Option<PublicCertificate>, Error> {
         let files = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
         files.map(|(certificate, key)| PublicCertificate::open(certificate, key)).transpose()

@@ -44,6 +44,7 @@ use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
+use crate::grpc::login::LoginGrpc;
 use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::overview::OverviewGrpc;
 use crate::grpc::pipelines::PipelineGrpc;
@@ -134,6 +135,7 @@ fn run_daemon(
 ) -> Result<(), Error> {
     let _lock = recovery::exclude_restores(data_dir)?;
     let public_certificate = arguments.public_certificate()?;
+    let identity_providers = arguments.identity_providers()?;
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
     let local_token = PublishedToken::open(data_dir, address.port())?;
@@ -237,6 +239,7 @@ fn run_daemon(
         .add_service(WorkerAdminGrpc::server(live))
         .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)
+        .add_service(LoginGrpc::server(identity_providers, member_registry.clone()))
         .add_service(access_service);
     let routes = router(routes, members.as_ref(), coordinator.handle(), advertised)?;
     let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout);

@@ -11,6 +11,7 @@ pub(crate) mod forward;
 pub(crate) mod handlers;
 pub(crate) mod leader_streams;
 pub(crate) mod leases;
+pub(crate) mod login;
 pub mod namespaces;
 pub mod overview;
 pub(crate) mod peers;

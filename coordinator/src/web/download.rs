@@ -18,6 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dagmar_api::artifacts::{path_from_wire, path_to_wire, stored_content};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -154,6 +155,10 @@ fn inline_type(name: &OsStr) -> Option<&'static str> {
 pub(super) fn call<M>(extensions: &Extensions, message: M) -> tonic::Request<M> {
     let mut call = tonic::Request::new(message);
     *call.extensions_mut() = extensions.clone();
+    // Behind `dagmar ui`, the call leaves this process without its extensions.
+    if let Some(name) = extensions.get::<Namespace>().and_then(|it| it.as_str().parse().ok()) {
+        call.metadata_mut().insert(NAMESPACE_HEADER, name);
+    }
     call
 }
 

@@ -21,6 +21,7 @@ pub use signed_url::{ArtifactGrant, UrlSigner, is_signed_url};
 use tonic::body::Body;
 
 const METHOD_PREFIX: &str = "/dagmar.v1.";
+const LOGIN_SERVICE: &str = "LoginService/";
 
 /// The methods that the web UI calls, sorted. `dagmar ui` serves no others.
 const UI_METHODS: &[&str] = &[
@@ -29,6 +30,11 @@ const UI_METHODS: &[&str] = &[
     "ClusterService/ListMembers",
     "DiagramService/GetDiagram",
     "DiagramService/GetTimeline",
+    "LoginService/GetLoginOptions",
+    "LoginService/Login",
+    "LoginService/Logout",
+    "LoginService/StartBrowserLogin",
+    "NamespaceService/ListNamespaces",
     "OverviewService/ListAttentionItems",
     "OverviewService/ListPipelineOverviews",
     "PipelineService/CreateBackfill",
@@ -66,10 +72,13 @@ const UI_METHODS: &[&str] = &[
     "WorkerAdminService/ListWorkers",
 ];
 
-/// Whether the web UI calls the method at this path, or downloads from it.
+/// Whether `dagmar ui` serves this path. The session that it uses belongs to the CLI, so a browser
+/// cannot sign in or out through it.
 pub fn is_ui_method(path: &str) -> bool {
     is_download(path)
-        || path.strip_prefix(METHOD_PREFIX).is_some_and(|method| UI_METHODS.contains(&method))
+        || path.strip_prefix(METHOD_PREFIX).is_some_and(|method| {
+            UI_METHODS.contains(&method) && !method.starts_with(LOGIN_SERVICE)
+        })
 }
 
 /// Adds the web UI to the methods, and makes them callable as JSON.

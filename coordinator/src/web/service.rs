@@ -3,9 +3,8 @@
 
 use axum::Router;
 use dagmar_api::artifacts::stored_content;
-use dagmar_common::context::Submitter;
 use dagmar_common::member::Role;
-use dagmar_common::namespace::Namespace;
+use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
@@ -16,12 +15,18 @@ use tonic::{Request, Response, Status};
 
 use super::download::{call, file_name};
 use super::signed_url::{ArtifactGrant, UrlSigner};
-use super::{METHOD_PREFIX, UI_METHODS};
+use super::{LOGIN_SERVICE, METHOD_PREFIX, UI_METHODS};
 use crate::auth::caller::Caller;
 use crate::auth::credential::Credential;
 use crate::auth::rules;
 
-const CLUSTER_SERVICES: [&str; 3] = ["ClusterService/", "PipelineService/", "WorkerAdminService/"];
+const CLUSTER_SERVICES: [&str; 5] = [
+    "ClusterService/",
+    LOGIN_SERVICE,
+    "NamespaceService/",
+    "PipelineService/",
+    "WorkerAdminService/",
+];
 
 /// Where the runs of a web UI are, with a name or an address to display.
 #[derive(Clone, Debug)]
@@ -34,22 +39,41 @@ pub enum UiSource {
 }
 
 impl UiSource {
-    /// The methods that work here for a role, or for the local user.
-    fn methods(&self, role: Option<Role>) -> Vec<String> {
+    /// The methods that work here for a caller.
+    fn methods(&self, caller: &Caller, namespace: &Namespace) -> Vec<String> {
         let is_available = |method: &&str| {
-            let access = rules::of(&format!("{METHOD_PREFIX}{method}"));
-            let allows = |role| access.is_some_and(|access| access.allows(role));
+            let Some(rule) = rules::of(&format!("{METHOD_PREFIX}{method}")) else { return false };
             let needs_cluster = CLUSTER_SERVICES.iter().any(|service| method.starts_with(service));
-            let exists = match self {
-                UiSource::Proxy(_) | UiSource::Coordinator(_) => true,
-                UiSource::Directory(_) => !needs_cluster,
-                UiSource::Bundle(_) => {
-                    !needs_cluster && !method.starts_with("PoolService/") && allows(Role::Viewer)
+            match (self, caller) {
+                (_, Caller::Member(member)) => rules::permits(rule, member, namespace),
+                (UiSource::Proxy(_) | UiSource::Coordinator(_), _) => true,
+                (UiSource::Directory(_), _) => !needs_cluster,
+                (UiSource::Bundle(_), _) => {
+                    !needs_cluster
+                        && !method.starts_with("PoolService/")
+                        && rule.allows(Role::Viewer)
                 }
-            };
-            exists && role.is_none_or(allows)
+            }
         };
         UI_METHODS.iter().copied().filter(is_available).map(str::to_owned).collect()
+    }
+
+    /// The part of a session that depends on the caller.
+    fn access(&self, caller: &Caller, named: Option<&Namespace>) -> v1::GetSessionResponse {
+        let grants = match caller {
+            Caller::Member(member) => Some(&member.grants),
+            Caller::Local | Caller::Anonymous => None,
+        };
+        let first = || grants.filter(|it| it.cluster.is_none())?.namespaces.keys().next();
+        let namespace = named.or_else(first).cloned().unwrap_or_default();
+        let role = grants.and_then(|grants| grants.role_in(&namespace));
+        v1::GetSessionResponse {
+            name: caller.submitter().name,
+            role: role.map(|role| role.to_string()).unwrap_or_default(),
+            methods: self.methods(caller, &namespace),
+            namespace: namespace.to_string(),
+            ..Default::default()
+        }
     }
 }
 
@@ -65,13 +89,14 @@ impl WebService for WebGrpc {
         &self,
         request: Request<v1::GetSessionRequest>,
     ) -> Result<Response<v1::GetSessionResponse>, Status> {
-        let Submitter { name, role } = if let UiSource::Proxy(_) = self.source {
+        let extensions = request.extensions();
+        let access = if let UiSource::Proxy(_) = self.source {
             // Unlike GetCaller, this needs no leader.
             let mut coordinator = WebServiceClient::new(self.methods.clone());
-            let session = coordinator.get_session(v1::GetSessionRequest {}).await?.into_inner();
-            Submitter { name: session.name, role: session.role }
+            coordinator.get_session(call(extensions, v1::GetSessionRequest {})).await?.into_inner()
         } else {
-            Caller::of(request.extensions()).submitter()
+            let is_named = request.metadata().contains_key(NAMESPACE_HEADER);
+            self.source.access(&Caller::of(extensions), extensions.get().filter(|_| is_named))
         };
         let (source, location) = match &self.source {
             UiSource::Directory(name) => (v1::RunSource::Directory, name),
@@ -81,13 +106,11 @@ impl WebService for WebGrpc {
             }
         };
         Ok(Response::new(v1::GetSessionResponse {
-            methods: self.source.methods(Role::parse(&role)),
-            name,
-            role,
             source: source.into(),
             location: location.clone(),
             is_coordinator: matches!(self.source, UiSource::Coordinator(_)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            ..access
         }))
     }
 
@@ -117,24 +140,48 @@ impl WebService for WebGrpc {
 
 #[cfg(test)]
 mod tests {
+    use dagmar_common::member::Grants;
+    use dagmar_common::namespace::NamespaceSet;
+
     use super::*;
+    use crate::auth::caller::Identity;
+
+    const COORDINATOR: UiSource = UiSource::Coordinator(String::new());
+
+    fn member(role: Role, scope: &NamespaceSet) -> Caller {
+        let identity = Identity::unlisted("anna", role, Credential::None);
+        Caller::Member(Identity { grants: Grants::new(role, scope), ..identity }.into())
+    }
+
+    fn probe(session: &v1::GetSessionResponse) -> [u8; 5] {
+        ["/GetRun", "/ListPools", "/CancelRun", "/GetPipeline", "/DrainWorker"]
+            .map(|probe| u8::from(session.methods.iter().any(|method| method.ends_with(probe))))
+    }
 
     #[test]
-    fn methods_depend_on_the_source_and_the_role() {
-        let probes = ["/GetRun", "/ListPools", "/CancelRun", "/GetPipeline", "/DrainWorker"];
-        let check = |source: fn(String) -> UiSource, role| {
-            let methods = source(String::new()).methods(role);
-            probes.map(|probe| u8::from(methods.iter().any(|method| method.ends_with(probe))))
-        };
-        assert_eq!(check(UiSource::Bundle, None), [1, 0, 0, 0, 0]);
-        assert_eq!(check(UiSource::Directory, None), [1, 1, 1, 0, 0]);
-        assert_eq!(check(UiSource::Proxy, Some(Role::Viewer)), [1, 1, 0, 1, 0]);
-        assert_eq!(check(UiSource::Coordinator, Some(Role::Submitter)), [1, 1, 1, 1, 0]);
-        assert_eq!(check(UiSource::Coordinator, None), [1; 5]);
+    fn methods_depend_on_the_source() {
+        let check = |source: UiSource| probe(&source.access(&Caller::Local, None));
+        assert_eq!(check(UiSource::Bundle(String::new())), [1, 0, 0, 0, 0]);
+        assert_eq!(check(UiSource::Directory(String::new())), [1, 1, 1, 0, 0]);
+        assert_eq!(check(COORDINATOR), [1; 5]);
+    }
+
+    #[test]
+    fn methods_depend_on_the_role_in_the_namespace() {
+        let ml = NamespaceSet::single("ml".parse().unwrap());
+        for (role, named, expected) in [
+            (Role::Viewer, None, ("ml", "viewer", [1, 1, 0, 1, 0])),
+            (Role::Admin, None, ("ml", "admin", [1, 1, 1, 1, 0])),
+            (Role::Admin, Some(Namespace::DEFAULT), ("default", "", [0; 5])),
+        ] {
+            let session = COORDINATOR.access(&member(role, &ml), named.as_ref());
+            assert_eq!((&*session.namespace, &*session.role, probe(&session)), expected);
+        }
     }
 
     #[test]
     fn an_admin_may_call_every_method() {
-        assert_eq!(UiSource::Coordinator(String::new()).methods(Some(Role::Admin)), UI_METHODS);
+        let admin = member(Role::Admin, &NamespaceSet::All);
+        assert_eq!(COORDINATOR.access(&admin, None).methods, UI_METHODS);
     }
 }

@@ -87,6 +87,9 @@ spec:
             - {{ printf "--store=%s" .Values.store.url | quote }}
             - --cache-size={{ $values.cacheSize }}
             - --log-format={{ .Values.logFormat }}
+            {{- with .Values.sso.existingSecret }}
+            - --sso=/sso/sso.toml
+            {{- end }}
             {{- with $values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -114,6 +117,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
+            {{- with .Values.sso.existingSecret }}
+            - {name: sso, mountPath: /sso}
+            {{- end }}
             {{- with $values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
         - name: tokens
           image: {{ quote .Values.images.worker }}
@@ -145,6 +151,9 @@ spec:
               - downwardAPI:
                   items:
                     - {path: namespace, fieldRef: {fieldPath: metadata.namespace}}
+        {{- with .Values.sso.existingSecret }}
+        - {name: sso, secret: {secretName: {{ quote . }}}}
+        {{- end }}
         {{- with $values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
 ---
 apiVersion: v1

@@ -19,6 +19,7 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "The API token for a cluster at an `https://` URL. It overrides `DAGMAR_TOKEN_FILE`.",
     ),
     ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
+    ("DAGMAR_ID_TOKEN", "The OIDC token with which `dagmar login` signs in as a CI job."),
     ("DAGMAR_DIR", "The directory that holds local runs and artifacts, instead of `.dagmar`."),
     (
         "DAGMAR_SNAPSHOT_MAX_FILES",

@@ -78,6 +78,7 @@ impl ApiToken {
 /// The error for a caller that has a URL but no token.
 pub fn no_api_token_error(address: &Address) -> Error {
     Error::new(Code::Forbidden, format!("no API token found for {address}"))
+        .with_help(format!("dagmar login {address}    if the cluster has single sign-on"))
         .with_help(CREATE_HELP)
         .with_help(format!("export {TOKEN_VARIABLE}=TOKEN    or pass --token-file FILE"))
 }

@@ -10,7 +10,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response, header};
 use tonic::transport::{self, Channel};
 use tower::Service;
 
-use super::{Address, ApiToken, LocalToken, https};
+use super::{Address, ApiToken, LocalToken, Scheme, https};
 
 /// A channel whose every call carries the token, if there is one.
 #[derive(Clone)]
@@ -34,11 +34,15 @@ pub fn authorized(channel: Channel, token: Option<LocalToken>) -> Connection {
 }
 
 impl Connection {
-    pub(super) fn to_url(channel: Channel, url: Address, token: &ApiToken) -> Connection {
+    pub(super) fn with_api_token(
+        channel: Channel,
+        address: Address,
+        token: Option<&ApiToken>,
+    ) -> Connection {
         Connection {
             channel,
-            authorization: Some(token.as_header()),
-            url: Some(url),
+            authorization: token.map(ApiToken::as_header),
+            url: (address.scheme == Scheme::Https).then_some(address),
             namespace: None,
         }
     }

@@ -12,8 +12,8 @@ use dagmar_proto::v1::access_service_client::AccessServiceClient;
 use rcgen::KeyPair;
 
 use super::certificate::{MemberCertificate, signing_request};
-use super::tls::{self, Trust};
-use super::{AddressList, Connection, authorized, join_channel, unresponsive_error};
+use super::tls;
+use super::{AddressList, Connection, connect_anonymously};
 
 const PREFIX: &str = "dagmar1.";
 const PARTS: usize = 6;
@@ -74,29 +74,13 @@ pub async fn join(
     key: &MemberKey,
     path: &Path,
 ) -> Result<(), Error> {
-    let connection = connect(addresses, token).await?;
+    let connection = connect_anonymously(addresses, Some(&token.authority_hash)).await?;
     let request =
         v1::JoinRequest { token: token.text.clone(), signing_request: signing_request(&key.0)? };
     let signed = AccessServiceClient::new(connection).join(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
     let signed = [&*signed.certificate, &*signed.ca_certificate];
     MemberCertificate::write(path, addresses, signed, &key.0.serialize_pem())
-}
-
-/// Connects to the first address that responds, or returns the first address's error.
-async fn connect(addresses: &AddressList, token: &JoinToken) -> Result<Connection, Error> {
-    let mut first_error = None;
-    for address in addresses.all() {
-        let config = tls::config(Trust::Hash(token.authority_hash.clone()), &address, None)?;
-        match join_channel(&address, config).await {
-            Ok(channel) => {
-                addresses.prefer(&address);
-                return Ok(authorized(channel, None));
-            }
-            Err(error) => first_error = first_error.or(Some(error)),
-        }
-    }
-    Err(first_error.unwrap_or_else(|| unresponsive_error(&addresses.first())))
 }
 
 /// Renews the certificate at `path` if it is due, keeping its key.

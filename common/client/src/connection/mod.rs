@@ -31,7 +31,9 @@ use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use dagmar_storage::files::{AtomicFile, Durability};
 use hyper_util::rt::TokioIo;
 pub use join::{JoinToken, MemberKey, join, renew_if_due};
+pub(crate) use tls::read_authority_hash;
 pub use tls::{SERVER_NAME, authority_hash, install_crypto_provider};
+pub(crate) use token::read_text;
 pub use token::{
     LocalToken, explicit_token_file, no_certificate_error, read_token_text, runtime_directory,
     token_file,
@@ -68,6 +70,29 @@ pub enum Credentials {
     Certificate(PathBuf),
     /// For an `https://` URL.
     ApiToken(ApiToken),
+    /// An API token for coordinators whose CA has the hash `authority`.
+    PinnedToken { token: ApiToken, authority: String },
+}
+
+/// How a connection is opened, and how its server is verified.
+#[derive(Clone)]
+enum Transport {
+    Loopback(LocalToken),
+    MutualTls(PathBuf),
+    /// With the hash of the cluster's CA.
+    PinnedTls(String),
+    Https,
+}
+
+impl Credentials {
+    fn transport(&self) -> Transport {
+        match self {
+            Credentials::Token(token) => Transport::Loopback(token.clone()),
+            Credentials::Certificate(path) => Transport::MutualTls(path.clone()),
+            Credentials::ApiToken(_) => Transport::Https,
+            Credentials::PinnedToken { authority, .. } => Transport::PinnedTls(authority.clone()),
+        }
+    }
 }
 
 /// A plaintext or TLS connection to a coordinator.
@@ -81,18 +106,35 @@ pub async fn connect(
     addresses: &AddressList,
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
-    let (first, target, own) = (addresses.first(), addresses.clone(), credentials.clone());
-    let connector = tower::service_fn(move |_| {
-        let (addresses, credentials) = (target.clone(), own.clone());
-        async move { open_any(&addresses, &credentials).await.map(TokioIo::new) }
-    });
-    let channel = endpoint(&first)?.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| transport_error(&first, &error))?;
+    let channel = open_channel(addresses, credentials.transport()).await?;
     Ok(match credentials {
         Credentials::Token(token) => authorized(channel, Some(token.clone())),
         Credentials::Certificate(_) => authorized(channel, None),
-        Credentials::ApiToken(token) => Connection::to_url(channel, first, token),
+        Credentials::ApiToken(token) | Credentials::PinnedToken { token, .. } => {
+            Connection::with_api_token(channel, addresses.first(), Some(token))
+        }
     })
+}
+
+/// Connects without credentials: to coordinators whose CA has the hash `authority`, or else to a URL.
+pub(crate) async fn connect_anonymously(
+    addresses: &AddressList,
+    authority: Option<&str>,
+) -> Result<Connection, Error> {
+    let transport =
+        authority.map_or(Transport::Https, |hash| Transport::PinnedTls(hash.to_owned()));
+    let channel = open_channel(addresses, transport).await?;
+    Ok(Connection::with_api_token(channel, addresses.first(), None))
+}
+
+async fn open_channel(addresses: &AddressList, transport: Transport) -> Result<Channel, Error> {
+    let (first, target) = (addresses.first(), addresses.clone());
+    let connector = tower::service_fn(move |_| {
+        let (addresses, transport) = (target.clone(), transport.clone());
+        async move { open_any(&addresses, &transport).await.map(TokioIo::new) }
+    });
+    let channel = endpoint(&first)?.connect_with_connector(connector).await;
+    channel.map_err(|error| transport_error(&first, &error))
 }
 
 /// Connects to the leader if it can be reached, else to another coordinator, which forwards calls.
@@ -167,9 +209,8 @@ pub async fn discover_members(
         ClusterServiceClient::new(connection).list_members(v1::ListMembersRequest {}).await;
     // A single coordinator lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
-    let is_usable = |address: &Address| {
-        address.is_loopback() || matches!(credentials, Credentials::Certificate(_))
-    };
+    let is_usable =
+        |address: &Address| address.is_loopback() || !matches!(credentials, Credentials::Token(_));
     let address = |member: &v1::Coordinator| {
         Address::parse(&member.address).ok().filter(|address| is_usable(address))
     };
@@ -180,14 +221,14 @@ pub async fn discover_members(
 /// Races the addresses with staggered starts, so that one that hangs does not block the others.
 async fn open_any(
     addresses: &AddressList,
-    credentials: &Credentials,
+    transport: &Transport,
 ) -> Result<Box<dyn Stream>, Error> {
     let mut attempts = JoinSet::new();
     for (rank, address) in (0..).zip(addresses.all()) {
-        let credentials = credentials.clone();
+        let transport = transport.clone();
         attempts.spawn(async move {
             tokio::time::sleep(CONNECT_STAGGER * rank).await;
-            let opened = open(&address, &credentials).await;
+            let opened = open(&address, &transport).await;
             (rank, address, opened)
         });
     }
@@ -206,20 +247,24 @@ async fn open_any(
     Err(first.unwrap_or_else(|| unresponsive_error(&addresses.first())))
 }
 
-async fn open(address: &Address, credentials: &Credentials) -> Result<Box<dyn Stream>, Error> {
-    match credentials {
-        Credentials::Token(token) => {
+async fn open(address: &Address, transport: &Transport) -> Result<Box<dyn Stream>, Error> {
+    match transport {
+        Transport::Loopback(token) => {
             let resolved = challenge::verify_server(address, token).await?;
             let stream = TcpStream::connect(resolved).await;
             let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
             Ok(Box::new(stream.map_err(|error| connect_error(address, &error))?))
         }
-        Credentials::Certificate(path) => {
+        Transport::MutualTls(path) => {
             let certificate = MemberCertificate::read(path)?;
             certificate.claims.check_expiry(clock::wall())?;
             Ok(Box::new(tls::open(address, member_tls_config(address, certificate)?).await?))
         }
-        Credentials::ApiToken(_) => Ok(Box::new(https::open(address).await?)),
+        Transport::PinnedTls(authority) => {
+            let config = tls::config(tls::Trust::Hash(authority.clone()), address, None)?;
+            Ok(Box::new(tls::open(address, config).await?))
+        }
+        Transport::Https => Ok(Box::new(https::open(address).await?)),
     }
 }
 
@@ -247,17 +292,6 @@ pub fn peer_channel(
         }
     });
     Ok(endpoint(address)?.connect_with_connector_lazy(connector))
-}
-
-/// A channel to a coordinator whose CA is known only by its hash.
-async fn join_channel(address: &Address, config: ClientConfig) -> Result<Channel, Error> {
-    let target = address.clone();
-    let connector = tower::service_fn(move |_| {
-        let (address, config) = (target.clone(), config.clone());
-        async move { tls::open(&address, config).await.map(TokioIo::new) }
-    });
-    let channel = endpoint(address)?.connect_with_connector(connector).await;
-    channel.map_err(|error| transport_error(address, &error))
 }
 
 fn endpoint(address: &Address) -> Result<Endpoint, Error> {

@@ -1,6 +1,7 @@
 //! Client-side TLS: which coordinators are trusted, and explanations of handshake errors.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tokio_rustls::rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature,
     verify_tls13_signature,
 };
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
@@ -26,7 +28,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::certificate::clock_skew_error;
-use super::{Address, MemberCertificate, connect_error, unresponsive_error};
+use super::{Address, MemberCertificate, connect_error, read_text, unresponsive_error};
 
 /// The name in every coordinator's certificate. A fixed name suffices because a cluster's CA issues
 /// it to nobody else, and addresses change.
@@ -55,6 +57,16 @@ pub enum Trust {
 /// The hash of a CA certificate, as it appears in tokens.
 pub fn authority_hash(certificate: &[u8]) -> String {
     format!("{:.32}", Digest::of(certificate))
+}
+
+/// The hash of the CA certificate in a PEM file.
+pub(crate) fn read_authority_hash(path: &Path) -> Result<String, Error> {
+    let certificate =
+        CertificateDer::from_pem_slice(read_text(path)?.as_bytes()).map_err(|_| {
+            Error::new(Code::Usage, format!("{} does not contain a certificate", path.display()))
+                .with_help("use the file authority.pem from the coordinator's data directory")
+        })?;
+    Ok(authority_hash(&certificate))
 }
 
 /// A configuration that presents `certificate`, if there is one.

@@ -131,7 +131,7 @@ pub fn read_token_text(path: &Path) -> Result<String, Error> {
 }
 
 /// The text of a token file; `-` means standard input, so that a token needs no file.
-pub(super) fn read_text(path: &Path) -> Result<String, Error> {
+pub(crate) fn read_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let read = if path == Path::new("-") {
         std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text)

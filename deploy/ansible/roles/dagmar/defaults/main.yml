@@ -30,6 +30,9 @@ dagmar_allowed_inputs: []
 # The prefixes that pipelines can watch for new objects, such as [s3://BUCKET/PREFIX].
 dagmar_watched_prefixes: []
 
+# The identity providers for single sign-on, as the text of the file of --sso.
+dagmar_sso: ""
+
 # The disk space for each worker's cached files, such as 200GB. The default is 20GB.
 dagmar_cache_size: ""
 

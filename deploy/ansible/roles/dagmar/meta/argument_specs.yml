@@ -35,6 +35,9 @@ argument_specs:
         description: Prefixes that pipelines can watch for new objects.
         type: list
         elements: str
+      dagmar_sso:
+        description: Identity providers for single sign-on, as the text of the file of --sso.
+        type: str
       dagmar_cache_size:
         description: Disk space for each worker's cached files, such as 200GB.
         type: str

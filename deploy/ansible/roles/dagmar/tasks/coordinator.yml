@@ -14,7 +14,18 @@
       {{ '--members ' + dagmar_addresses if groups['coordinators'] | length > 1 else '' }}
       {{ '--store ' + dagmar_store if dagmar_store != '' else '' }}
       {{ '--allow-input ' ~ dagmar_watched_prefixes | join(',') if dagmar_watched_prefixes else '' }}
+      {{ '--sso /etc/dagmar/sso.toml' if dagmar_sso != '' else '' }}
       {{ dagmar_coordinator_options }}
+
+- name: Write the identity providers
+  ansible.builtin.copy:
+    content: "{{ dagmar_sso }}"
+    dest: /etc/dagmar/sso.toml
+    owner: dagmar
+    group: root
+    mode: "0400"
+  # The text may contain a client secret.
+  diff: false
 
 - name: Restore the cluster from its store
   ansible.builtin.import_tasks: restore.yml

@@ -12,7 +12,7 @@
       - find
       - /usr/bin/dagmar
       - "/etc/dagmar/{{ dagmar_service }}"
-      - "/etc/dagmar/{{ 'token' if dagmar_service == 'worker' else dagmar_service }}"
+      - "/etc/dagmar/{{ 'token' if dagmar_service == 'worker' else 'sso.toml' }}"
       - "/etc/systemd/system/dagmar-{{ dagmar_service }}.service"
       - -newer
       - "{{ dagmar_start_marker }}"

@@ -1,0 +1,52 @@
+//! `dagmar login`: single sign-on for people and CI jobs.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use dagmar_client::login::LoginTarget;
+use dagmar_client::runtime;
+use dagmar_common::error::{escape_invisible, sanitize, shell_quote};
+use dagmar_proto::v1;
+
+use crate::exit::Exit;
+use crate::failure::CommandResult;
+use crate::session::{Session, print_line};
+
+#[derive(Clone, Debug, Args)]
+pub struct LoginArguments {
+    /// An https:// URL, a context, or coordinator addresses [default: --on, or the saved context]
+    pub cluster: Option<String>,
+    /// Name of the context to save [default: the cluster's existing context, or `cluster`]
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// The cluster's authority.pem, for the first sign-in at HOST or HOST:PORT
+    #[arg(long, value_name = "FILE")]
+    pub ca_file: Option<PathBuf>,
+    /// Sign in as a CI job, with the ID token in this file; `-` reads stdin
+    ///
+    /// Not needed in GitHub Actions, or if the token is in DAGMAR_ID_TOKEN.
+    #[arg(long, value_name = "FILE")]
+    pub id_token_file: Option<PathBuf>,
+}
+
+pub fn execute(session: &Session, arguments: &LoginArguments, on: Option<&str>) -> CommandResult {
+    let LoginArguments { cluster, context, ca_file, id_token_file } = arguments;
+    let target =
+        LoginTarget::resolve(cluster.as_deref().or(on), context.as_deref(), ca_file.as_deref())?;
+    let login = runtime()?.block_on(target.sign_in(id_token_file.as_deref(), |device| {
+        session.hint(&format!("open {}", escape_invisible(&device.verification_url)));
+        session.hint(&format!("and confirm the code {}", sanitize(&device.user_code)));
+    }))?;
+    let member = escape_invisible(&format!("{} ({})", login.name, roles(&login)));
+    print_line(format!("signed in to {} as {member}", target.addresses))?;
+    target.select_namespace(session.namespace_flag())?;
+    session.hint(&format!("try: dagmar ls --on {}", shell_quote(&target.context)));
+    Ok(Exit::Success)
+}
+
+/// Such as `viewer, submitter in ml`.
+fn roles(login: &v1::LoginSession) -> String {
+    let cluster = Some(login.cluster_role.clone()).filter(|role| !role.is_empty());
+    let others = login.namespace_roles.iter().map(|it| format!("{} in {}", it.role, it.namespace));
+    cluster.into_iter().chain(others).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,190 @@
+//! Single sign-on: gets an API token from a cluster for a person or a CI job, and saves it.
+
+mod job_token;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::namespace::Namespace;
+use dagmar_proto::convert::{from_status, is_transport_error, span};
+use dagmar_proto::v1;
+use dagmar_proto::v1::login_request::Proof;
+use dagmar_proto::v1::login_response::Outcome;
+use dagmar_proto::v1::login_service_client::LoginServiceClient;
+use tokio::time::sleep;
+use tonic::{Request, Status};
+
+use crate::connection::{self, AddressList, ApiToken, Connection, Credentials, Scheme};
+use crate::contexts::{self, SavedContext};
+
+const DEFAULT_CONTEXT: &str = "cluster";
+/// Covers an election, and the coordinator's requests to the provider.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// What `slow_down` adds to the poll interval (RFC 8628, section 3.5).
+const SLOW_DOWN: Duration = Duration::from_secs(5);
+
+/// A cluster to sign in to, and the context that gets the session.
+pub struct LoginTarget {
+    pub context: String,
+    pub addresses: AddressList,
+    /// The hash of the cluster's CA; None for an `https://` URL.
+    authority: Option<String>,
+}
+
+impl LoginTarget {
+    /// `cluster` is a saved context, a URL, or the addresses of coordinators.
+    pub fn resolve(
+        cluster: Option<&str>,
+        context: Option<&str>,
+        ca_file: Option<&Path>,
+    ) -> Result<LoginTarget, Error> {
+        let saved = contexts::list()?;
+        let source = match (cluster.or(context), &saved[..]) {
+            (None, [only]) => Some(only),
+            (name, _) => saved.iter().find(|it| it.name == name.unwrap_or(DEFAULT_CONTEXT)),
+        };
+        let addresses = match source.and_then(|source| source.addresses.clone()) {
+            Some(addresses) => addresses,
+            None => AddressList::parse_target(cluster.ok_or_else(no_cluster_error)?)?,
+        };
+        let is_renewable = |it: &&SavedContext| {
+            it.has_any_of(&addresses) && !matches!(it.credentials, Credentials::Certificate(_))
+        };
+        let source = source.or_else(|| saved.iter().find(is_renewable));
+        let context = context.or(source.map(|it| &*it.name)).unwrap_or(DEFAULT_CONTEXT).to_owned();
+        contexts::prepare_directory(&context)?;
+        if saved.iter().any(|it| it.name == context && !is_renewable(&it)) {
+            let message = format!("the context {context} has a certificate, or another address");
+            return Err(Error::new(Code::Usage, message)
+                .with_help("--context NAME    saves the session under another name")
+                .with_help(format!("dagmar context rm {context}")));
+        }
+        let authority = match (addresses.first().scheme, ca_file, source.map(|it| &it.credentials))
+        {
+            (Scheme::Https, None, _) => None,
+            (Scheme::Https, Some(_), _) => {
+                return Err(Error::new(Code::Usage, "--ca-file does not work with a URL")
+                    .with_help("omit https:// to trust the cluster's own certificate authority")
+                    .with_help("export SSL_CERT_FILE=FILE    to trust another private one"));
+            }
+            (Scheme::Direct, Some(path), _) => Some(connection::read_authority_hash(path)?),
+            (Scheme::Direct, None, Some(Credentials::PinnedToken { authority, .. })) => {
+                Some(authority.clone())
+            }
+            (Scheme::Direct, None, _) => return Err(unknown_authority_error(&addresses)),
+        };
+        Ok(LoginTarget { context, addresses, authority })
+    }
+
+    /// Signs in with the ID token of this CI job if there is one. Otherwise calls `prompt` with the
+    /// code that the user must confirm, and waits for that.
+    pub async fn sign_in(
+        &self,
+        id_token_file: Option<&Path>,
+        prompt: impl FnOnce(&v1::StartDeviceLoginResponse),
+    ) -> Result<v1::LoginSession, Error> {
+        let connection =
+            connection::connect_anonymously(&self.addresses, self.authority.as_deref());
+        let mut service = LoginServiceClient::new(connection.await?);
+        let session = match job_token::find(id_token_file, &self.addresses).await? {
+            None => device_flow(&mut service, prompt).await?,
+            Some(token) => match login(&mut service, Proof::IdToken(token)).await? {
+                Outcome::Session(session) => session,
+                Outcome::Pending(_) => return Err(malformed_error()),
+            },
+        };
+        self.save(&session).await?;
+        Ok(session)
+    }
+
+    async fn save(&self, session: &v1::LoginSession) -> Result<(), Error> {
+        let token = ApiToken::parse(&session.token).ok_or_else(malformed_error)?;
+        if let Some(authority) = self.authority.clone() {
+            // The context must outlive the coordinator that the user has named.
+            let credentials = Credentials::PinnedToken { token: token.clone(), authority };
+            let connection = connection::connect(&self.addresses, &credentials).await?;
+            connection::discover_members(&self.addresses, &credentials, connection).await;
+        }
+        contexts::save_token(&self.context, &self.addresses, &token, self.authority.as_deref())
+    }
+
+    /// Selects `requested`, or else keeps the context's namespace if the session has a role there.
+    pub fn select_namespace(&self, requested: Option<&Namespace>) -> Result<Namespace, Error> {
+        let previous = contexts::saved_namespace(&self.context)?;
+        match contexts::set_namespace(&self.context, requested.or(Some(&previous))) {
+            Err(error) if error.code == Code::Forbidden && requested.is_none() => {
+                contexts::set_namespace(&self.context, None)
+            }
+            selected => selected,
+        }
+    }
+}
+
+async fn device_flow(
+    service: &mut LoginServiceClient<Connection>,
+    prompt: impl FnOnce(&v1::StartDeviceLoginResponse),
+) -> Result<v1::LoginSession, Error> {
+    let started = service.start_device_login(request(v1::StartDeviceLoginRequest {})).await;
+    let device = started.map_err(|status| to_error(&status))?.into_inner();
+    let (ttl, interval) = device.ttl.zip(device.poll_interval).ok_or_else(malformed_error)?;
+    let (ttl, mut interval) = (span(&ttl).as_std(), span(&interval).as_std());
+    prompt(&device);
+    let started_at = Instant::now();
+    loop {
+        sleep(interval).await;
+        let has_expired = started_at.elapsed() >= ttl;
+        match login(service, Proof::DeviceCode(device.device_code.clone())).await {
+            Ok(Outcome::Session(session)) => return Ok(session),
+            Ok(Outcome::Pending(_)) if has_expired => {
+                let message = format!("the code {} has expired", sanitize(&device.user_code));
+                return Err(Error::new(Code::Forbidden, message).with_help("dagmar login"));
+            }
+            Ok(Outcome::Pending(v1::PendingLogin { slow_down: true })) => interval += SLOW_DOWN,
+            Ok(Outcome::Pending(_)) => {}
+            Err(error) if error.code.is_transient() && !has_expired => tracing::warn!("{error}"),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+async fn login(
+    service: &mut LoginServiceClient<Connection>,
+    proof: Proof,
+) -> Result<Outcome, Error> {
+    let response = service.login(request(v1::LoginRequest { proof: Some(proof) })).await;
+    response.map_err(|status| to_error(&status))?.into_inner().outcome.ok_or_else(malformed_error)
+}
+
+fn request<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(CALL_TIMEOUT);
+    request
+}
+
+fn to_error(status: &Status) -> Error {
+    if is_transport_error(status) {
+        return Error::new(Code::Unreachable, "lost the connection to the coordinator")
+            .with_help("rerun the command");
+    }
+    from_status(status)
+}
+
+fn malformed_error() -> Error {
+    Error::new(Code::Newer, "cannot read the coordinator's response")
+        .with_help("install the version of Dagmar that the cluster runs")
+}
+
+fn no_cluster_error() -> Error {
+    Error::new(Code::Usage, "no cluster to sign in to")
+        .with_help("dagmar login https://HOST")
+        .with_help("dagmar login CONTEXT    with a name from `dagmar context ls`")
+}
+
+fn unknown_authority_error(addresses: &AddressList) -> Error {
+    Error::new(Code::Usage, format!("cannot verify {addresses} without its certificate authority"))
+        .with_help(format!(
+            "dagmar login {addresses} --ca-file authority.pem    with the file from an admin"
+        ))
+        .with_help("dagmar login https://HOST    if the cluster has a public certificate")
+}
