@@ -7,6 +7,7 @@ use bincode::{Decode, Encode};
 use crate::context::RunContext;
 use crate::graph::Partitioning;
 use crate::ids::RunId;
+use crate::namespace::Namespace;
 use crate::partition::{Calendar, PartitionNo};
 use crate::record::{AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
@@ -21,6 +22,7 @@ pub struct Alert {
     /// The same in every delivery, whichever leader makes it.
     pub id: String,
     pub time: WallTime,
+    pub namespace: Namespace,
     pub pipeline: String,
     /// The version of a deployed pipeline.
     pub version: Option<u32>,

@@ -14,6 +14,7 @@ use dagmar_common::ids::{
 };
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_coordinator::raft::replay;
 use dagmar_coordinator::raft::store::{
@@ -170,7 +171,14 @@ impl Log {
         for (index, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
             let offset = index * STAGE_CHUNK_BYTES as u64;
             let bytes = chunk.to_vec();
-            self.add(vec![Command::Stage { part, digest, offset, total, bytes }])?;
+            self.add(vec![Command::Stage {
+                namespace: Namespace::DEFAULT,
+                part,
+                digest,
+                offset,
+                total,
+                bytes,
+            }])?;
         }
         while self.state.has_agenda() {
             self.add(vec![Command::Continue])?;

@@ -33,7 +33,7 @@ use crate::worker_logs::WorkerLogs;
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ARCHIVE_POLLS_MAX: u32 = 500;
 
-/// Live and ended runs.
+/// The live and ended runs of one namespace.
 #[derive(Clone)]
 pub struct ClusterBackend {
     live: LiveRuns,
@@ -80,7 +80,7 @@ impl ClusterBackend {
         for _ in 0..ARCHIVE_POLLS_MAX {
             match self.live.progress(run, 0) {
                 Ok(progress) if progress.summary.status != RunStatus::Running => {
-                    self.live.handle.quarantine().check(run)?;
+                    self.live.handle.quarantine().check(&self.live.namespace, run)?;
                     self.history.backlog().flush();
                     std::thread::sleep(ARCHIVE_POLL_INTERVAL);
                 }
@@ -140,7 +140,7 @@ impl RunBackend for ClusterBackend {
         record: &RunRecord,
         deployment: &RunDeployment,
     ) -> Result<Submission, Error> {
-        template::latest_for(&self.live.handle, &self.blobs, record, deployment)
+        template::latest_for(&self.live.scoped(), &self.blobs, record, deployment)
     }
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
@@ -161,10 +161,10 @@ impl RunBackend for ClusterBackend {
     }
 
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
-        self.live.read(move |state| {
+        Ok(self.live.scoped().read(move |state| {
             let read = |run: RunId| state.find_run(&run).map(|view| (run, view.deadline()));
             runs.into_iter().filter_map(read).collect()
-        })
+        })?)
     }
 
     fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {

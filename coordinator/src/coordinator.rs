@@ -1,4 +1,4 @@
-//! A running coordinator: the driver of one log, and the archiver of its ended runs.
+//! A running coordinator: the driver of one log.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,13 +13,9 @@ use dagmar_daemon::clock;
 use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
 use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 use dagmar_runs::logs::LogReader;
-use dagmar_storage::BlobSource;
 
-use crate::background::child_runs::{ChildRuns, LateChildStarter};
-use crate::background::condition_evaluator::Evaluator;
+use crate::background::leader_tasks::TaskQueue;
 use crate::background::run_sinks::{AlertDispatcher, RunSinks};
-use crate::history::ClusterHistory;
-use crate::history::archiver::Archiver;
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::DiskThread;
 use crate::raft::driver::{Driver, DriverError, DriverParts, SnapshotWriter};
@@ -49,14 +45,9 @@ pub struct CoordinatorConfig {
     pub local_worker: Option<WorkerHello>,
     /// How long a worker may be unreachable before its leases end; `None` means the default.
     pub lost_after: Option<Span>,
-    /// Where ended runs are archived; None if the owner of the coordinator does that.
-    pub history: Option<ClusterHistory>,
-    /// Starts the children of steps of `type: run`; None if nothing can be deployed here.
-    pub child_starter: Option<LateChildStarter>,
-    /// Delivers notifications and ended runs.
+    pub tasks: Box<dyn TaskQueue>,
+    /// Delivers alerts.
     pub run_sinks: RunSinks,
-    /// The catalog, for large values and the listings of directories.
-    pub blobs: Arc<dyn BlobSource + Send + Sync>,
 }
 
 /// Set when the driver has ended, to the failure if there was one.
@@ -92,7 +83,7 @@ impl Coordinator {
         &self.handle
     }
 
-    /// The runs in the state. `logs` reads their output.
+    /// The runs of the default namespace. `logs` reads their output.
     pub fn live_runs(&self, logs: Arc<dyn LogReader>) -> LiveRuns {
         let exit = self.exit.clone();
         // A client notices the closed channel a moment before the driver reports the reason.
@@ -145,10 +136,8 @@ fn drive<L: WorkerTransport>(
         election_timeout,
         local_worker,
         lost_after,
-        history,
-        child_starter,
+        tasks,
         run_sinks,
-        blobs,
     } = config;
     let log = match initial_log {
         InitialLog::Open(log) => *log,
@@ -175,11 +164,7 @@ fn drive<L: WorkerTransport>(
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     member.set_alerts_operator(run_sinks.destinations().default_notifier().is_some());
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let evaluator = Evaluator::new(handle.clone(), blobs);
-    let alerts = AlertDispatcher::new(handle.clone(), run_sinks.clone());
-    let archiver = history.map(|history| Archiver::start(history, run_sinks));
-    let archiver = archiver.transpose().map_err(DriverError::Thread)?;
-    let child_runs = ChildRuns::new(handle.clone(), child_starter);
+    let alerts = AlertDispatcher::new(handle.clone(), run_sinks);
     let peers = peers.map(|(roster, network, log)| {
         roster.set_cluster(owner.cluster);
         Peers::new(roster, network, handle.clone(), log, owner.cluster)
@@ -192,10 +177,8 @@ fn drive<L: WorkerTransport>(
         access,
         disk,
         snapshots,
-        archiver,
-        evaluator,
+        tasks,
         alerts,
-        child_runs,
         quarantine,
         waits_for_first_command,
         transport,

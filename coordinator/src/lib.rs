@@ -10,6 +10,7 @@ pub mod grpc;
 pub mod history;
 pub mod live_runs;
 mod monitoring;
+mod namespaces;
 mod pipelines;
 pub mod quarantine;
 pub mod raft;

@@ -17,6 +17,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::watch::{RunProgress, select_steps};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunSummary, display};
 use dagmar_common::step_path::format_step_path;
@@ -31,16 +32,17 @@ use dagmar_runs::logs::LogReader;
 pub use interrupted::InterruptedRuns;
 
 use crate::raft::handle::{
-    DriverHandle, DriverStopped, PROPOSAL_ATTEMPTS_MAX, Subscription, WatchFilter,
+    DriverHandle, DriverStopped, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription, WatchFilter,
 };
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
 
-/// The runs of the coordinator in this process.
+/// The runs of one namespace of the coordinator in this process.
 #[derive(Clone)]
 pub struct LiveRuns {
     pub(crate) handle: DriverHandle,
+    pub(crate) namespace: Namespace,
     pub(crate) logs: Arc<dyn LogReader>,
     /// Disconnects when the client of a stream has gone; see [`dagmar_api::RunAccess::for_stream`].
     pub(crate) closed: Receiver<()>,
@@ -54,7 +56,21 @@ impl LiveRuns {
         logs: Arc<dyn LogReader>,
         failure: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        LiveRuns { handle, logs, closed: never(), failure: Arc::new(failure) }
+        LiveRuns {
+            handle,
+            namespace: Namespace::DEFAULT,
+            logs,
+            closed: never(),
+            failure: Arc::new(failure),
+        }
+    }
+
+    pub(crate) fn within(&self, namespace: &Namespace) -> LiveRuns {
+        LiveRuns { namespace: namespace.clone(), ..self.clone() }
+    }
+
+    pub(crate) fn scoped(&self) -> NamespaceHandle {
+        self.handle.within(&self.namespace)
     }
 
     /// See [`DriverHandle::monotonic`].
@@ -78,7 +94,7 @@ impl LiveRuns {
     }
 
     pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
-        self.handle.copy_of_runs(vec![run.clone()]).map_err(|stopped| self.stopped_error(stopped))
+        self.scoped().copy_of_runs(vec![run.clone()]).map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn subscribe(&self, run: RunNo) -> Result<Subscription, Error> {
@@ -90,9 +106,12 @@ impl LiveRuns {
         run: &RunId,
         read: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let id = run.clone();
+        let (namespace, id) = (self.namespace.clone(), run.clone());
         let result = self.handle.read_with_running_trials(move |state, running_trials| {
-            state.find_run(&id).map(|view| read(&view.with_running(running_trials)))
+            state
+                .within(&namespace)
+                .find_run(&id)
+                .map(|view| read(&view.with_running(running_trials)))
         });
         result.map_err(|stopped| self.stopped_error(stopped))?.ok_or_else(|| no_such_run(run))
     }
@@ -141,7 +160,7 @@ impl LiveRuns {
         part: StagedPart,
         bytes: &[u8],
     ) -> Result<Option<Payload>, Error> {
-        match stage(&self.handle, part, bytes).map_err(|stopped| self.stopped_error(stopped))? {
+        match stage(&self.scoped(), part, bytes).map_err(|stopped| self.stopped_error(stopped))? {
             Ok(payload) => Ok(Some(payload)),
             Err(Refusal::NotStaged) => Ok(None),
             Err(refusal) => Err(refusal_error(refusal)),
@@ -152,7 +171,7 @@ impl LiveRuns {
 /// Stages bytes that are too many for one command. `NotStaged`: a chunk was lost, and everything
 /// must be staged again.
 pub(crate) fn stage(
-    handle: &DriverHandle,
+    handle: &NamespaceHandle,
     part: StagedPart,
     bytes: &[u8],
 ) -> Result<Result<Payload, Refusal>, DriverStopped> {
@@ -163,13 +182,14 @@ pub(crate) fn stage(
     let total = bytes.len() as u64;
     let chunks = bytes.chunks(STAGE_CHUNK_BYTES).zip(0_u64..);
     let stage = |(chunk, index): (&[u8], u64)| Command::Stage {
+        namespace: handle.namespace().clone(),
         part,
         digest,
         offset: index * STAGE_CHUNK_BYTES as u64,
         total,
         bytes: chunk.to_vec(),
     };
-    for reply in handle.propose_all(chunks.map(stage).collect())? {
+    for reply in handle.cluster().propose_all(chunks.map(stage).collect())? {
         match reply {
             Reply::Dropped => return Ok(Err(Refusal::NotStaged)),
             Reply::Refused(refusal) => return Ok(Err(refusal)),
@@ -179,13 +199,18 @@ pub(crate) fn stage(
     Ok(Ok(Payload::Staged(digest)))
 }
 
+/// The run in a state that was copied for it.
+pub(crate) fn copied_run<'a>(copy: &'a State, run: &RunId) -> Result<RunView<'a>, Error> {
+    copy.runs().next().ok_or_else(|| no_such_run(run))
+}
+
 /// The run log of one run in a copied state.
 pub(crate) fn run_log_of(
     state: State,
     running_trials: RunningTrials,
     run: &RunId,
 ) -> Result<RunLog, Error> {
-    let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
+    let view = copied_run(&state, run)?;
     let (record, graph) = record_and_graph(&view.with_running(&running_trials));
     let entries = stream_entries(state, running_trials, run.clone())?;
     Ok(RunLog { record, graph, entries })
@@ -207,7 +232,7 @@ fn stream_entries(
     let (sender, receiver) = bounded::<Result<RunLogEntry, Error>>(ENTRIES_MAX);
     let failures = sender.clone();
     let send_all = move || {
-        let view = state.find_run(&run).ok_or_else(|| no_such_run(&run))?;
+        let view = copied_run(&state, &run)?;
         for entry in view.with_running(&running_trials).node_records() {
             if sender.send(Ok(entry)).is_err() {
                 break;

@@ -1,11 +1,11 @@
 //! Protection from a single run: its panics fail only its own work, and an operator can suspend
 //! all work for it outside `apply`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::{Granted, Namespace};
 
 /// The user-facing description of quarantine.
 pub(crate) const DESCRIPTION: &str =
@@ -13,37 +13,31 @@ pub(crate) const DESCRIPTION: &str =
 
 /// The runs named by `--quarantine`. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Quarantine(Arc<BTreeSet<RunId>>);
+pub struct Quarantine(Arc<[Granted<RunId>]>);
 
 impl Quarantine {
     /// Logs each run, so that a forgotten flag is noticed.
-    pub(crate) fn with_warnings(runs: &[RunId]) -> Quarantine {
-        for run in runs {
+    pub(crate) fn with_warnings(runs: &[Granted<RunId>]) -> Quarantine {
+        for Granted { value: run, .. } in runs {
             tracing::warn!(%run, "the run is quarantined: {DESCRIPTION}");
         }
-        runs.iter().cloned().collect()
+        Quarantine(runs.into())
     }
 
-    pub fn contains(&self, run: &RunId) -> bool {
-        self.0.contains(run)
+    pub fn contains(&self, namespace: &Namespace, run: &RunId) -> bool {
+        self.0.iter().any(|quarantined| quarantined.to(namespace) == Some(run))
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub fn affects(&self, namespace: &Namespace) -> bool {
+        self.0.iter().any(|quarantined| quarantined.namespaces.contains(namespace))
     }
 
     /// Refuses a request that needs the archive of a quarantined run.
-    pub(crate) fn check(&self, run: &RunId) -> Result<(), Error> {
-        if !self.contains(run) {
+    pub(crate) fn check(&self, namespace: &Namespace, run: &RunId) -> Result<(), Error> {
+        if !self.contains(namespace, run) {
             return Ok(());
         }
         Err(Error::new(Code::Usage, format!("{run} is quarantined, so it is not archived"))
             .with_help(format!("restart the coordinators without `--quarantine {run}`")))
-    }
-}
-
-impl FromIterator<RunId> for Quarantine {
-    fn from_iter<I: IntoIterator<Item = RunId>>(runs: I) -> Self {
-        Quarantine(Arc::new(runs.into_iter().collect()))
     }
 }

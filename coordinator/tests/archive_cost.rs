@@ -11,7 +11,9 @@ use std::time::Duration;
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, Session, StreamNo};
 use dagmar_common::lease::{Sequenced, ToWorker};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::BootTime;
+use dagmar_coordinator::background::leader_tasks::TaskThreads;
 use dagmar_coordinator::background::run_sinks::RunSinks;
 use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_coordinator::history::{ClusterHistory, HistoryConfig};
@@ -75,19 +77,23 @@ fn coordinator(
         store: SegmentStore::local(data_dir, runtime.handle().clone())?,
         cache_bytes: 0,
         logs: Arc::new(WorkerLogs::open(&data_dir.join("output"))?),
-        driver: handle.clone(),
+        driver: handle.within(&Namespace::DEFAULT),
         is_leader: Box::new(|| false),
     })?;
+    let run_sinks = RunSinks::new(Default::default(), Default::default());
+    let tasks = TaskThreads::new(
+        handle.within(&Namespace::DEFAULT),
+        Arc::new(dagmar_storage::NoBlobs),
+        None,
+    );
     let config = CoordinatorConfig {
-        child_starter: None,
         initial_log: InitialLog::Open(Box::new(log)),
         peers: None,
         local_worker: None,
         election_timeout: None,
         lost_after: None,
-        history: Some(history.clone()),
-        run_sinks: RunSinks::new(Default::default(), Default::default()),
-        blobs: Arc::new(dagmar_storage::NoBlobs),
+        tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone())?),
+        run_sinks,
     };
     Ok((Coordinator::start(config, (handle, inputs), NoWorkers)?, history))
 }

@@ -13,11 +13,13 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
+use dagmar_common::namespace::Namespace;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_common::usage::Enforcement;
+use dagmar_coordinator::background::leader_tasks::TaskThreads;
 use dagmar_coordinator::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_coordinator::raft::handle::DriverHandle;
@@ -214,17 +216,14 @@ impl EmbeddedCluster {
         let worker = worker_hello(identity, held);
         // The owner archives the run, with the output of its steps.
         let config = CoordinatorConfig {
-            child_starter: None,
             initial_log: InitialLog::Open(Box::new(log)),
             peers: None,
             local_worker: Some(worker),
             election_timeout: None,
             lost_after: None,
-            history: None,
-
+            tasks: Box::new(TaskThreads::new(handle.within(&Namespace::DEFAULT), blobs, None)),
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
                 .with_alerts(alert_mode),
-            blobs,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;

@@ -156,7 +156,7 @@ impl LeaseChecker {
                     self.stopped.insert(run.clone());
                     continue;
                 }
-                Command::Archived { runs } => {
+                Command::Archived { runs, .. } => {
                     let ids = runs.iter().filter_map(|run| self.run_ids.get(run));
                     self.stopped.extend(ids.cloned());
                     continue;

@@ -246,7 +246,8 @@ fn measure_embedded(
     let (cpu, started_at) = (CpuTime::now(), Instant::now());
     let run = embedded.runs().submit(submission)?;
     let id = run.clone();
-    let number = handle.read(move |state| state.find_run(&id).map(|view| view.number()))?;
+    let number =
+        handle.read(move |state| state.within_default().find_run(&id).map(|view| view.number()))?;
     let number = number.context("benchmark run not found")?;
     wait_until_ready(&handle, number)?;
     let (submitted, (memory_ready, _)) = (started_at.elapsed(), resident());

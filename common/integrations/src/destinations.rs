@@ -11,6 +11,7 @@ use std::sync::Arc;
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::PipelineSettings;
+use dagmar_common::namespace::{Granted, Namespace};
 use dagmar_common::plugin::{InvalidPlugin, Plugin};
 
 use crate::sinks::RunSink;
@@ -21,10 +22,12 @@ use crate::sinks::store_plugins::{CatalogPlugin, RunLogPlugin};
 use crate::sql::{Database, InvalidDatabase};
 use crate::{InvalidUrl, WebUrl};
 
-/// The operator's rules. By default, runs can use no destination.
+/// The operator's rules, as they apply to one namespace. By default, runs can use no destination.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Destinations {
-    /// URL or plugin (exec:NAME) to notify when any run ends
+    #[arg(skip)]
+    namespace: Namespace,
+    /// URL or plugin (exec:NAME) to notify when any run ends, in any namespace
     #[arg(
         long,
         value_name = "TARGET",
@@ -37,28 +40,35 @@ pub struct Destinations {
     /// Define a named notifier for runs: a URL or exec:PLUGIN (repeatable)
     ///
     /// Write slack:URL for Slack's message format, which Slack's own webhooks get by default, or
-    /// json:URL. The variable DAGMAR_NOTIFIER_NAME also defines a notifier.
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Notifier), global = true)]
-    notifier: Vec<NamedDestination>,
+    /// json:URL. The variable DAGMAR_NOTIFIER_NAME also defines a notifier, for the default
+    /// namespace.
+    #[arg(long, value_name = "[NAMESPACES:]NAME=TARGET", global = true)]
+    #[arg(value_parser = granted(named_destination_parser(SinkKind::Notifier)))]
+    notifier: Vec<Granted<NamedDestination>>,
     /// Define a named MLflow server for runs (repeatable)
     ///
     /// The server receives the MLFLOW_TRACKING_* credentials of this process.
-    #[arg(long, value_name = "NAME=URL", value_parser = named_destination_parser(SinkKind::Tracker), global = true)]
-    tracker: Vec<NamedDestination>,
+    #[arg(long, value_name = "[NAMESPACES:]NAME=URL", global = true)]
+    #[arg(value_parser = granted(named_destination_parser(SinkKind::Tracker)))]
+    tracker: Vec<Granted<NamedDestination>>,
     /// Define a named run log store for runs: postgres://…, sqlite:PATH or exec:PLUGIN (repeatable)
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::RunLogStore), global = true)]
-    run_log_store: Vec<NamedDestination>,
+    #[arg(long, value_name = "[NAMESPACES:]NAME=TARGET", global = true)]
+    #[arg(value_parser = granted(named_destination_parser(SinkKind::RunLogStore)))]
+    run_log_store: Vec<Granted<NamedDestination>>,
     /// Define a named catalog store for runs: exec:PLUGIN (repeatable)
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Catalog), global = true)]
-    catalog: Vec<NamedDestination>,
+    #[arg(long, value_name = "[NAMESPACES:]NAME=TARGET", global = true)]
+    #[arg(value_parser = granted(named_destination_parser(SinkKind::Catalog)))]
+    catalog: Vec<Granted<NamedDestination>>,
     /// Allow runs to use this HTTP or Postgres URL and the paths below it (repeatable)
     ///
     /// The credentials of this process are never sent to the URL.
-    #[arg(long, value_name = "URL", value_parser = parse_allowed_url, global = true)]
-    allow_url: Vec<Endpoint>,
+    #[arg(long, value_name = "[NAMESPACES:]URL", global = true)]
+    #[arg(value_parser = granted(parse_allowed_url))]
+    allow_url: Vec<Granted<Endpoint>>,
     /// Allow runs to use any URL, file, plugin or variable with the permissions of this process
     ///
-    /// Use this only if everyone who submits runs is also an operator of the cluster.
+    /// Use this only if everyone who submits runs is also an operator of the cluster. It applies
+    /// to the default namespace only.
     #[arg(long, global = true)]
     allow_any_url: bool,
 }
@@ -127,6 +137,15 @@ impl Destinations {
         Destinations { allow_any_url: true, ..Destinations::default() }
     }
 
+    /// The same rules, as they apply to another namespace.
+    pub fn for_namespace(&self, namespace: &Namespace) -> Destinations {
+        Destinations { namespace: namespace.clone(), ..self.clone() }
+    }
+
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
     /// Refuses a submission that selects a destination which is invalid or not allowed.
     pub fn check(&self, context: &RunContext) -> Result<(), Error> {
         let mut refusals =
@@ -149,6 +168,10 @@ impl Destinations {
         if !refusal.defined.is_empty() {
             error = error.with_help(format!("set `to` to one of: {}", refusal.defined.join(", ")));
         }
+        if !self.namespace.is_default() {
+            let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
+            return Err(error.with_help(format!("start the coordinator with {flag}")));
+        }
         let (flag, variable) = (sanitize(name), sanitize(&notifier_variable(name)));
         Err(error.with_help(format!(
             "start the coordinator with --notifier {flag}=URL, or with {variable}=URL in its \
@@ -159,9 +182,8 @@ impl Destinations {
     /// The notifier that a rule under `notify` names.
     pub fn named_notifier(&self, name: &str) -> Result<Destination, DestinationRefusal> {
         let (kind, address) = (SinkKind::Notifier, ServiceAddress::Name(name.to_owned()));
-        let defined = self.notifier.iter().map(|(name, _)| name.clone());
-        let resolved = self.resolve(kind, &address, &self.notifier);
-        resolved.map_err(|reason| DestinationRefusal { kind, reason, defined: defined.collect() })
+        self.resolve(kind, &address, &self.notifier)
+            .map_err(|reason| self.refusal(kind, reason, &self.notifier))
     }
 
     /// The notifier of all runs.
@@ -189,29 +211,44 @@ impl Destinations {
             }
         };
         let resolved = address.map(|address| self.resolve(kind, address, defined)).transpose();
-        let names = defined.iter().map(|(name, _)| name.clone());
-        resolved.map_err(|reason| DestinationRefusal { kind, reason, defined: names.collect() })
+        resolved.map_err(|reason| self.refusal(kind, reason, defined))
+    }
+
+    fn own<'a, T>(&'a self, all: &'a [Granted<T>]) -> impl DoubleEndedIterator<Item = &'a T> {
+        all.iter().filter_map(|granted| granted.to(&self.namespace))
+    }
+
+    fn refusal(
+        &self,
+        kind: SinkKind,
+        reason: RefusalReason,
+        defined: &[Granted<NamedDestination>],
+    ) -> DestinationRefusal {
+        let defined = self.own(defined).map(|(name, _)| name.clone()).collect();
+        DestinationRefusal { namespace: self.namespace.clone(), kind, reason, defined }
     }
 
     fn resolve(
         &self,
         kind: SinkKind,
         address: &ServiceAddress,
-        defined: &[NamedDestination],
+        defined: &[Granted<NamedDestination>],
     ) -> Result<Destination, RefusalReason> {
+        let is_trusted = self.allow_any_url && self.namespace.is_default();
         let text = match address {
             ServiceAddress::Name(name) => {
-                let found = defined.iter().rfind(|(known, _)| known == name);
+                let found = self.own(defined).rfind(|(known, _)| known == name);
                 if let Some((_, destination)) = found {
                     return Ok(destination.clone());
                 }
                 let target = env::var(notifier_variable(name)).ok();
-                let target = target.filter(|_| kind == SinkKind::Notifier);
+                let target =
+                    target.filter(|_| kind == SinkKind::Notifier && self.namespace.is_default());
                 let target = target.ok_or_else(|| RefusalReason::Unknown(name.clone()))?;
                 return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
             }
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
-            ServiceAddress::UrlVariable(_) if !self.allow_any_url => {
+            ServiceAddress::UrlVariable(_) if !is_trusted => {
                 return Err(RefusalReason::Variable);
             }
             ServiceAddress::UrlVariable(name) => {
@@ -219,9 +256,9 @@ impl Destinations {
             }
         };
         let endpoint = Endpoint::parse(kind, &text).map_err(RefusalReason::Invalid)?;
-        let origin = if self.allow_any_url {
+        let origin = if is_trusted {
             DestinationOrigin::TrustedRun
-        } else if self.allow_url.iter().any(|allowed| endpoint.is_within(allowed)) {
+        } else if self.own(&self.allow_url).any(|allowed| endpoint.is_within(allowed)) {
             DestinationOrigin::Run
         } else {
             return Err(RefusalReason::NotAllowed);
@@ -299,6 +336,16 @@ fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidD
     endpoint.open(kind, DestinationOrigin::Operator, format)
 }
 
+fn granted<T>(
+    parse: impl Fn(&str) -> Result<T, InvalidDestination> + Clone,
+) -> impl Fn(&str) -> Result<Granted<T>, String> + Clone {
+    move |text| {
+        let parse =
+            |value: &str| parse(value).map_err(|error| Error::new(Code::Usage, error.to_string()));
+        Granted::parse(text, parse).map_err(|error| error.message)
+    }
+}
+
 fn named_destination_parser(
     kind: SinkKind,
 ) -> impl Fn(&str) -> Result<NamedDestination, InvalidDestination> + Clone {
@@ -348,6 +395,7 @@ enum InvalidDestination {
 /// Why the destination that a run selected may not be contacted.
 #[derive(Debug)]
 pub struct DestinationRefusal {
+    namespace: Namespace,
     kind: SinkKind,
     reason: RefusalReason,
     /// The names that the run could select.
@@ -406,9 +454,11 @@ impl From<DestinationRefusal> for Error {
             let names = refusal.defined.join(", ");
             error = error.with_help(format!("set `name` in the configuration to one of: {names}"));
         }
+        let namespace = refusal.namespace;
+        let grant = if namespace.is_default() { String::new() } else { format!("{namespace}:") };
         let flag = kind.to_string().replace(' ', "-");
         error.with_help(format!(
-            "dagmar coordinator --{flag} NAME=TARGET    to define one, as the operator"
+            "dagmar coordinator --{flag} {grant}NAME=TARGET    to define one, as the operator"
         ))
     }
 }

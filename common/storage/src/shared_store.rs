@@ -298,6 +298,16 @@ impl SharedStore {
         for_each_concurrent(MAX_CONCURRENCY, blobs, remove, |()| Ok(())).await
     }
 
+    /// Deletes all files of a namespace other than `default`.
+    pub async fn remove_namespace(&self, namespace: &Namespace) -> Result<(), Error> {
+        let prefix = self.root.clone().join(NAMESPACES_DIR).join(namespace.as_str());
+        let mut objects = self.store.list(Some(&prefix));
+        while let Some(object) = objects.next().await {
+            self.delete(&object.map_err(|error| self.error("listing", &error))?.location).await?;
+        }
+        self.require_mounted().await
+    }
+
     fn key(&self, blob: Digest) -> Key {
         let name = blob.to_string();
         self.prefix.clone().join("blobs").join(&name[..2]).join(&*name)

@@ -10,12 +10,13 @@ use bincode::{Decode, Encode};
 use dagmar_common::alert::Alert;
 use dagmar_common::graph::AlertEvent;
 use dagmar_common::ids::RunNo;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, WallTime};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Alerts {
     /// The deliveries of each recipient, by their numbers. No queue is empty.
-    outbox: BTreeMap<Recipient, BTreeMap<u64, OutboxRow>>,
+    outbox: BTreeMap<(Namespace, Recipient), BTreeMap<u64, OutboxRow>>,
     last_number: u64,
     /// Deadlines are in wall time, because log time stands still during an outage.
     deadlines: BTreeMap<Watched, WallTime>,
@@ -56,6 +57,7 @@ pub(crate) enum Watched {
     Run(RunNo),
     /// A scheduled time that has no run yet.
     Scheduled {
+        namespace: Namespace,
         pipeline: String,
         time: WallTime,
     },
@@ -79,7 +81,7 @@ impl Alerts {
     /// The deliveries that are not done and are newer than `number`, oldest first.
     pub fn pending_after(&self, number: u64) -> Vec<PendingAlert> {
         let mut pending = Vec::new();
-        for (recipient, rows) in &self.outbox {
+        for ((_, recipient), rows) in &self.outbox {
             pending.extend(rows.range(number + 1..).map(|(number, row)| PendingAlert {
                 number: *number,
                 recipient: recipient.clone(),
@@ -99,22 +101,24 @@ impl Alerts {
         self.outbox.values().any(|rows| rows.contains_key(&number))
     }
 
-    /// Adds a delivery. A full outbox drops the oldest one of the recipient that has the most, so
-    /// that a failing notifier cannot displace the alerts of another.
+    /// Adds a delivery. A namespace with `capacity` of them loses the oldest one of the recipient
+    /// that has the most, so that a failing notifier cannot displace the alerts of another.
     pub(crate) fn push(
         &mut self,
         (recipient, event): (Recipient, Option<AlertEvent>),
         alert: Arc<Alert>,
         capacity: u32,
     ) {
-        if self.outbox.values().map(BTreeMap::len).sum::<usize>() >= capacity as usize
-            && let Some(longest) = self.outbox.values().max_by_key(|rows| rows.len())
+        let queues = self.outbox.iter().filter(|((owner, _), _)| *owner == alert.namespace);
+        let queues = queues.map(|(_, rows)| rows);
+        if queues.clone().map(BTreeMap::len).sum::<usize>() >= capacity as usize
+            && let Some(longest) = queues.max_by_key(|rows| rows.len())
             && let Some(&oldest) = longest.keys().next()
         {
             self.remove(oldest);
         }
         self.last_number += 1;
-        let rows = self.outbox.entry(recipient).or_default();
+        let rows = self.outbox.entry((alert.namespace.clone(), recipient)).or_default();
         rows.insert(self.last_number, OutboxRow { event, alert });
     }
 

@@ -47,6 +47,7 @@ pub enum Command {
     Continue,
     /// A chunk of a payload too large for one entry; `digest` is that of the whole payload.
     Stage {
+        namespace: Namespace,
         part: StagedPart,
         digest: Digest,
         offset: u64,
@@ -56,12 +57,14 @@ pub enum Command {
     Submit(SubmitRun),
     Import(Box<ImportRun>),
     Cancel {
+        namespace: Namespace,
         request: RequestId,
         run: RunId,
         reason: String,
     },
     /// While a run is paused, none of its trials gets a worker.
     Pause {
+        namespace: Namespace,
         request: RequestId,
         run: RunId,
         /// The user who pauses the run; None resumes it.
@@ -102,6 +105,7 @@ pub enum Command {
     /// The history has changed, and has the archives of these runs, which leave the state. The reply
     /// has the new [`HistoryPosition`].
     Archived {
+        namespace: Namespace,
         runs: Vec<RunNo>,
     },
     /// While on, the worker gets no new leases and returns those that have not started.
@@ -133,11 +137,13 @@ pub enum Command {
     Member(Box<MemberChange>),
     /// Changes the deployed pipeline of this name.
     Pipeline {
+        namespace: Namespace,
         name: Arc<str>,
         change: Box<PipelineChange>,
     },
     /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
     SetPool {
+        namespace: Namespace,
         name: String,
         size: Option<u32>,
     },
@@ -176,7 +182,7 @@ pub struct SubmitRun {
     pub graph: Payload,
     /// Initial values as [`encode_parameters`](crate::stored) bytes, already merged and checked.
     pub parameters: Payload,
-    /// An encoded [`RunContext`](dagmar_common::context::RunContext).
+    /// An encoded [`RunContext`](dagmar_common::context::RunContext), which names the namespace.
     pub context: Vec<u8>,
     pub history: HistoryLookup,
 }
@@ -208,6 +214,7 @@ pub struct ImportRun {
 /// Retries a failed step or item of a live run, and everything downstream of it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryStep {
+    pub namespace: Namespace,
     pub request: RequestId,
     pub run: RunId,
     /// A dot path: `load`, `map.3`, `map.3.fetch`.
@@ -270,6 +277,21 @@ impl Command {
         Command::LeaderUp(Box::new(Ruleset::current()))
     }
 
+    /// The namespace in which the names of this command are looked up. That of a submission is in
+    /// its context.
+    pub(crate) fn namespace(&self) -> Option<&Namespace> {
+        match self {
+            Command::Stage { namespace, .. }
+            | Command::Cancel { namespace, .. }
+            | Command::Pause { namespace, .. }
+            | Command::RetryStep(RetryStep { namespace, .. })
+            | Command::Archived { namespace, .. }
+            | Command::Pipeline { namespace, .. }
+            | Command::SetPool { namespace, .. } => Some(namespace),
+            _ => None,
+        }
+    }
+
     /// The rule level that introduced this command.
     pub fn level(&self) -> u32 {
         match self {
@@ -295,10 +317,10 @@ impl Command {
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
-                Command::Archived { runs } => runs.len() * size_of::<RunNo>(),
+                Command::Archived { runs, .. } => runs.len() * size_of::<RunNo>(),
                 Command::Member(change) => change.encoded_size(),
                 Command::SetPool { name, .. } => name.len(),
-                Command::Pipeline { name, change } => name.len() + change.encoded_size(),
+                Command::Pipeline { name, change, .. } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),
                 Command::Submit(submit) => submit.estimated_size(),
                 Command::Import(import) => {

@@ -149,6 +149,8 @@ constants! {
     34 idempotency_keys: u32 = limits::IDEMPOTENCY_KEYS_MAX, baseline 10_000;
     35 request_dedup_count: u32 = limits::REQUEST_DEDUP_MAX, baseline 200_000;
     36 archived_summaries: u32 = limits::ARCHIVED_SUMMARIES_MAX, baseline 10_000;
+    /// The due runs that upstream successes leave in a pipeline without partitions.
+    37 due_successes: u32 = 1_000, baseline 1_000;
 }
 
 impl Ruleset {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use dagmar_common::ids::{LogIndex, ReplicaId, RunId, StreamNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
@@ -361,8 +362,8 @@ impl<T, L> Member<T, L> {
     }
 
     /// Like [`freeze`](Self::freeze), for some runs.
-    pub fn clone_runs(&mut self, runs: &[RunId]) -> State {
-        self.state.clone_runs(runs)
+    pub fn clone_runs(&mut self, namespace: &Namespace, runs: &[RunId]) -> State {
+        self.state.clone_runs(namespace, runs)
     }
 
     /// Replaces the state by an equal one, as read back at a restart; for simulators.

@@ -110,6 +110,7 @@ impl<T> QueuedBatch<T> {
 mod tests {
     use dagmar_common::ids::Digest;
     use dagmar_common::limits::STAGE_CHUNK_BYTES;
+    use dagmar_common::namespace::Namespace;
     use dagmar_coordinator_core::command::StagedPart;
 
     use super::*;
@@ -117,6 +118,7 @@ mod tests {
     fn chunk(offset: u64) -> Command {
         let bytes = vec![0; STAGE_CHUNK_BYTES];
         Command::Stage {
+            namespace: Namespace::DEFAULT,
             part: StagedPart::Graph,
             digest: Digest::of(b""),
             offset,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dagmar_common::ids::{Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, LogTime, Now, Span, WallTime};
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, StagedPart};
@@ -43,13 +44,20 @@ fn member(id: ReplicaId, recovered: RecoveredLog) -> Member<u64, u64> {
 /// A command that the state machine refuses, since there is no such run.
 fn cancel(request: u128) -> Command {
     let (request, run) = (RequestId(request), RunId::new("none"));
-    Command::Cancel { request, run, reason: String::new() }
+    Command::Cancel { namespace: Namespace::DEFAULT, request, run, reason: String::new() }
 }
 
 fn chunk(number: u64) -> Command {
     let bytes = vec![number as u8; STAGE_CHUNK_BYTES];
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
-    Command::Stage { part: StagedPart::Graph, digest, offset: 0, total, bytes }
+    Command::Stage {
+        namespace: Namespace::DEFAULT,
+        part: StagedPart::Graph,
+        digest,
+        offset: 0,
+        total,
+        bytes,
+    }
 }
 
 /// The names of all outputs.

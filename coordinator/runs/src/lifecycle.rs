@@ -10,6 +10,9 @@ use dagmar_coordinator_core::retry::encode_step_records;
 
 use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
 
+/// Each generation takes one of the 65,536 epochs of fences, which a whole cluster shares.
+const TRANSFERRED_GENERATION_MAX: u32 = 10_000;
+
 pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
     let SubmitRequest { submission, reuse, mode } = request;
     // Run ids become directory names.
@@ -17,6 +20,11 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
     let import = match reuse {
         None => None,
         Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {
+            if generation > TRANSFERRED_GENERATION_MAX {
+                let message =
+                    format!("cannot continue a run with over {TRANSFERRED_GENERATION_MAX} retries");
+                return Err(Error::new(Code::Usage, message).with_help("start a new run"));
+            }
             let steps = encode_step_records(steps.into_iter());
             Some(ImportedSteps { generation, steps })
         }

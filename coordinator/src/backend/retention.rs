@@ -10,6 +10,8 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_coordinator_core::alerts::Recipient;
+use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::not_ended_error;
@@ -19,7 +21,6 @@ use dagmar_storage::{BLOB_RETENTION, BlobSource};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::tombstones::Tombstone;
-use crate::history::OUTPUT_GRACE_PERIOD;
 use crate::pipelines::template;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +56,7 @@ impl Retention for ClusterBackend {
             if status == RunStatus::Running {
                 return Err(not_ended_error(run));
             }
-            if self.live.handle.quarantine().contains(run) {
+            if self.live.scoped().is_quarantined(run) {
                 return Ok(false);
             }
             if Instant::now() > deadline {
@@ -87,7 +88,7 @@ impl Retention for ClusterBackend {
         for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
             references.tree(listing)?;
         }
-        template::follow_all(&self.live.handle, &self.blobs, references)
+        template::follow_all(&self.live.scoped(), &self.blobs, references)
     }
 
     fn has_shared_store(&self) -> bool {
@@ -122,6 +123,7 @@ impl Retention for ClusterBackend {
             }
         }
         self.add_current_checkpoints(runs, footprint)?;
+        self.withdraw_alerts(runs)?;
         self.backups.as_ref().map_or(Ok(()), |backups| backups.replace_all())
     }
 
@@ -135,7 +137,12 @@ impl Retention for ClusterBackend {
         let (attempts, blobs) = (footprint.attempts, deleted.iter().copied().collect());
         self.blobs.remove_shared_checkpoints(runs)?;
         // From here on, the leader and the other coordinators finish the removal if this one dies.
-        self.history.remove(runs, Tombstone { attempts, blobs, since }.encode().as_bytes())?;
+        self.history.remove(
+            runs,
+            Tombstone { namespace: self.live.namespace.clone(), attempts, blobs, since }
+                .encode()
+                .as_bytes(),
+        )?;
         self.apply_removals()?;
         self.history.erase(runs)
     }
@@ -146,7 +153,12 @@ impl Retention for ClusterBackend {
         }
         self.blobs.prune_cache()?;
         let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
-        self.output.tombstones.add(&Tombstone { attempts, blobs, since: clock::wall() })
+        self.output.tombstones.add(&Tombstone {
+            namespace: self.live.namespace.clone(),
+            attempts,
+            blobs,
+            since: clock::wall(),
+        })
     }
 }
 
@@ -190,7 +202,7 @@ impl ClusterBackend {
         while self.history.is_leader() {
             let expired = self.history.index().runs().ended_before(horizon, BATCH_RUNS)?;
             // A run that is being retried has archives, too.
-            let runs: BTreeSet<RunId> = self.live.handle.read(move |state| {
+            let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
                 expired.into_iter().filter(|run| state.find_run(run).is_none()).collect()
             })?;
             if runs.is_empty() {
@@ -204,25 +216,20 @@ impl ClusterBackend {
         self.apply_removals().map(|()| count)
     }
 
-    /// Deletes the copies of output on this coordinator and the workers, once the history has it or
-    /// its runs have expired.
-    pub(crate) fn expire_output(
-        &self,
-        now: WallTime,
-        run_horizon: Option<WallTime>,
-    ) -> Result<(), Error> {
-        let horizon = now.minus(OUTPUT_GRACE_PERIOD).max(run_horizon.unwrap_or_default());
+    /// The time, at most `horizon`, before which the history has all output of this namespace.
+    pub(crate) fn output_archived_until(&self, horizon: WallTime) -> Result<WallTime, Error> {
         // Live runs first, so that one that ends in between is found twice rather than missed.
         let live = self.live.list()?.into_iter().map(|run| run.submitted_at);
         self.history.catch_up()?;
         let lacking = self.history.index().lacking_output(horizon)?.into_values();
-        self.output.remove_before(live.chain(lacking).fold(horizon, WallTime::min))
+        Ok(live.chain(lacking).fold(horizon, WallTime::min))
     }
 
     /// Deletes old unreferenced blobs, and returns their number.
     pub(crate) fn expire_blobs(&self, now: WallTime) -> Result<usize, Error> {
         // One coordinator is enough, and a quarantined run must not be read.
-        if !self.history.is_leader() || !self.live.handle.quarantine().is_empty() {
+        if !self.history.is_leader() || self.live.handle.quarantine().affects(&self.live.namespace)
+        {
             return Ok(0);
         }
         let old = self.blobs.expired(now)?.into_iter().collect();
@@ -243,7 +250,7 @@ impl ClusterBackend {
         // Before the entries are read: if they crash this process, the run is gone all the same.
         let id = run.clone();
         let number =
-            self.live.handle.read(move |state| state.find_run(&id).map(|it| it.number()))?;
+            self.live.scoped().read(move |state| state.find_run(&id).map(|it| it.number()))?;
         self.history.commit(Vec::from_iter(number))?;
         let added = run_logs.and_then(|(run_log, second_pass)| {
             isolated(|| footprint.add(run_log, second_pass.entries, self))
@@ -252,6 +259,19 @@ impl ClusterBackend {
             tracing::warn!(%run, "cannot delete the logs and files of the run: {error}");
         }
         Ok(())
+    }
+
+    /// An undelivered alert quotes the output of its run. The operator's stay, or removing a run
+    /// would hide it.
+    fn withdraw_alerts(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+        let mut pending = self.live.read(|state| state.alerts().pending_after(0))?;
+        pending.retain(|it| {
+            it.recipient != Recipient::Operator
+                && it.alert.namespace == self.live.namespace
+                && it.alert.run().is_some_and(|run| runs.contains(run))
+        });
+        let commands = pending.iter().map(|it| Command::AlertDone { number: it.number });
+        self.live.propose_batch(&Vec::from_iter(commands))
     }
 
     fn add_current_checkpoints(
@@ -265,6 +285,6 @@ impl ClusterBackend {
     /// The status of a run that is in the state. Unlike a query, this also works in quarantine.
     fn live_status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
         let run = run.clone();
-        Ok(self.live.handle.read(move |state| Some(state.find_run(&run)?.status()))?)
+        Ok(self.live.scoped().read(move |state| Some(state.find_run(&run)?.status()))?)
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
@@ -28,9 +28,6 @@ pub trait ChildStarter: Send + Sync {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error>;
 }
 
-/// The starter needs a running coordinator, so it is set later. Requests wait for it.
-pub type LateChildStarter = Arc<OnceLock<Arc<dyn ChildStarter>>>;
-
 /// A step, by its run and its row.
 type Step = (RunNo, u32);
 
@@ -44,11 +41,11 @@ pub struct ChildRuns {
 struct ChildLauncher {
     driver: DriverHandle,
     /// None in a local run, where nothing is deployed.
-    starter: Option<LateChildStarter>,
+    starter: Option<Arc<dyn ChildStarter>>,
 }
 
 impl ChildRuns {
-    pub fn new(driver: DriverHandle, starter: Option<LateChildStarter>) -> Self {
+    pub fn new(driver: DriverHandle, starter: Option<Arc<dyn ChildStarter>>) -> Self {
         ChildRuns { launcher: ChildLauncher { driver, starter }, queue: None }
     }
 
@@ -97,10 +94,9 @@ impl ChildLauncher {
             return Ok(true);
         };
         let pipeline = child.pipeline.clone();
-        let reason = match self.starter.as_ref().map(|starter| starter.get()) {
+        let reason = match &self.starter {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
-            Some(None) => return Ok(false),
-            Some(Some(starter)) => match isolate(|| starter.start_child(*child)) {
+            Some(starter) => match isolate(|| starter.start_child(*child)) {
                 Ok(Ok(_)) => return Ok(true),
                 Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");

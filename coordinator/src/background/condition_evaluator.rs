@@ -23,11 +23,11 @@ use dagmar_daemon::panics::isolate;
 use dagmar_storage::{BlobSource, StoredItems};
 
 use crate::live_runs::{refusal_error, stage};
-use crate::raft::handle::{DriverHandle, DriverStopped};
+use crate::raft::handle::{DriverStopped, NamespaceHandle};
 
 /// Queues of pending evaluations. Their threads start lazily, because few runs have any.
 pub struct Evaluator {
-    driver: DriverHandle,
+    driver: NamespaceHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
     queue: Option<Sender<Box<DecisionRequest>>>,
     /// A section can take seconds to compile, which must not delay the conditions of other runs.
@@ -35,7 +35,7 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
-    pub fn new(driver: DriverHandle, blobs: Arc<dyn BlobSource + Send + Sync>) -> Self {
+    pub fn new(driver: NamespaceHandle, blobs: Arc<dyn BlobSource + Send + Sync>) -> Self {
         Evaluator { driver, blobs, queue: None, section_queue: None }
     }
 
@@ -64,7 +64,7 @@ impl Evaluator {
 }
 
 struct EvaluatorThread {
-    driver: DriverHandle,
+    driver: NamespaceHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
     conditions: ConditionEvaluator,
 }
@@ -78,7 +78,7 @@ impl EvaluatorThread {
             for request in batch {
                 commands.extend(self.evaluate(&request, &mut sent)?);
             }
-            self.driver.propose_all(commands)?;
+            self.driver.cluster().propose_all(commands)?;
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl EvaluatorThread {
         });
         if is_staged {
             // A staged payload is taken once, and another run may stage the same one next.
-            return self.driver.propose_with_retries(&command).map(|_| None);
+            return self.driver.cluster().propose_with_retries(&command).map(|_| None);
         }
         Ok(Some(command))
     }

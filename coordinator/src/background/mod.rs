@@ -2,6 +2,7 @@
 
 pub mod child_runs;
 pub mod condition_evaluator;
+pub mod leader_tasks;
 pub mod object_poller;
 pub(crate) mod retention;
 pub mod run_sinks;

@@ -14,7 +14,7 @@ use dagmar_daemon::panics::isolated;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_storage::bucket::{AllowedPrefixes, ListedObject, WatchedPrefix};
 
-use crate::raft::handle::DriverHandle;
+use crate::raft::handle::NamespaceHandle;
 use crate::raft::peers::{LeaderLocation, Roster};
 
 /// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
@@ -26,7 +26,7 @@ const THREADS_PER_BUCKET_MAX: usize = 8;
 pub struct ObjectPoller(Arc<Poller>);
 
 struct Poller {
-    driver: DriverHandle,
+    driver: NamespaceHandle,
     /// None for a single coordinator.
     roster: Option<Arc<Roster>>,
     allowed: AllowedPrefixes,
@@ -57,7 +57,7 @@ struct BucketQueue {
 
 impl ObjectPoller {
     pub fn start(
-        driver: DriverHandle,
+        driver: NamespaceHandle,
         roster: Option<Arc<Roster>>,
         allowed: AllowedPrefixes,
     ) -> Result<Self, Error> {
@@ -165,7 +165,12 @@ impl Poller {
         })?;
         for change in pattern.changes(objects, pipeline.due.len(), now) {
             // The next poll, by whichever leader, finds the remaining objects again.
-            if self.driver.propose(change.into_command(name.clone()))? != Reply::Done {
+            if self
+                .driver
+                .cluster()
+                .propose(change.into_command(self.driver.namespace().clone(), name.clone()))?
+                != Reply::Done
+            {
                 break;
             }
         }

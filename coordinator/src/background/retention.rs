@@ -1,17 +1,20 @@
 //! The retention thread: applies removals, and periodically removes expired runs, old copies of
 //! output and unreferenced blobs.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dagmar_common::error::Error;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 
-use crate::ClusterBackend;
+use crate::history::OUTPUT_GRACE_PERIOD;
+use crate::namespaces::NamespaceRegistry;
 use crate::raft::peers::Roster;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -30,41 +33,74 @@ impl Sweeper {
     /// blobs and the runs that other coordinators have removed are deleted even without
     /// `retention`.
     pub fn start(
-        backend: ClusterBackend,
+        registry: Arc<NamespaceRegistry>,
         retention: Option<Span>,
         roster: Option<Arc<Roster>>,
     ) -> io::Result<Sweeper> {
         let (stop, stopped) = bounded(0);
-        let work = move || serve(&backend, retention, roster.as_deref(), &stopped);
+        let work = move || serve(&registry, retention, roster.as_deref(), &stopped);
         std::thread::Builder::new().name("sweeper".to_owned()).spawn(work)?;
         Ok(Sweeper { _stop: stop })
     }
 }
 
+#[derive(Default)]
+struct SweepSchedule {
+    sweeps: u32,
+    last_sweep: Option<Instant>,
+}
+
+impl SweepSchedule {
+    fn is_due(&self) -> bool {
+        self.last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
+    }
+
+    fn advance(&mut self) {
+        (self.sweeps, self.last_sweep) = (self.sweeps.wrapping_add(1), Some(Instant::now()));
+    }
+}
+
 fn serve(
-    backend: &ClusterBackend,
+    registry: &NamespaceRegistry,
     retention: Option<Span>,
     roster: Option<&Roster>,
     stopped: &Receiver<()>,
 ) {
-    let (mut sweeps, mut last_sweep) = (0_u32, None::<Instant>);
+    let mut schedules = BTreeMap::<Namespace, SweepSchedule>::new();
+    let mut output_schedule = SweepSchedule::default();
     loop {
-        if let Err(error) = isolated(|| backend.apply_removals()) {
-            tracing::warn!("cannot delete runs that were removed elsewhere; will retry: {error}");
+        if let Err(error) = isolated(|| registry.delete_removed()) {
+            tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");
         }
-        let is_due = last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);
         // A single clock that is ahead would expire everything.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
-        if let Some(now) = now.filter(|_| is_due && backend.has_current_history()) {
-            let horizon = retention.map(|it| WallTime(now.0.saturating_sub_unsigned(it.0)));
-            if let Some(horizon) = horizon {
-                report("runs", isolated(|| backend.expire_runs(horizon)));
+        let horizon =
+            now.zip(retention).map(|(now, it)| WallTime(now.0.saturating_sub_unsigned(it.0)));
+        let mut is_any_overdue = false;
+        for (namespace, services) in registry.opened() {
+            let _span = (!namespace.is_default())
+                .then(|| tracing::warn_span!("sweep", %namespace).entered());
+            let (backend, schedule) = (&services.backend, schedules.entry(namespace).or_default());
+            if let Err(error) = isolated(|| backend.apply_removals()) {
+                tracing::warn!(
+                    "cannot delete runs that were removed elsewhere; will retry: {error}"
+                );
             }
-            report("logs", isolated(|| backend.expire_output(now, horizon).map(|()| 0)));
-            if sweeps.is_multiple_of(SWEEPS_PER_COLLECTION) {
-                report("files", isolated(|| backend.expire_blobs(now)));
+            if let Some(now) = now.filter(|_| schedule.is_due() && backend.has_current_history()) {
+                if let Some(horizon) = horizon {
+                    report("runs", isolated(|| backend.expire_runs(horizon)));
+                }
+                if schedule.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION) {
+                    report("files", isolated(|| backend.expire_blobs(now)));
+                }
+                schedule.advance();
             }
-            (sweeps, last_sweep) = (sweeps.wrapping_add(1), Some(Instant::now()));
+            is_any_overdue |= schedule.is_due();
+        }
+        if let Some(now) = now.filter(|_| output_schedule.is_due() && !is_any_overdue) {
+            let horizon = now.minus(OUTPUT_GRACE_PERIOD).max(horizon.unwrap_or_default());
+            report("logs", isolated(|| registry.expire_output(horizon).map(|()| 0)));
+            output_schedule.advance();
         }
         if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return;

@@ -9,6 +9,7 @@ pub use alerts::{AlertDispatcher, AlertMode, LocalAlerts};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
@@ -39,6 +40,12 @@ impl RunSinks {
         RunSinks { destinations, quarantine, locate_blob, logs: Arc::new(NoLogs), queues, alerts }
     }
 
+    /// The sinks of a namespace, with queues that no other namespace can fill.
+    pub fn for_namespace(&self, namespace: &Namespace) -> RunSinks {
+        RunSinks::new(self.destinations.for_namespace(namespace), self.quarantine.clone())
+            .with_alerts(self.alerts.clone())
+    }
+
     pub fn with_alerts(self, alerts: AlertMode) -> RunSinks {
         RunSinks { alerts, ..self }
     }
@@ -55,7 +62,7 @@ impl RunSinks {
     /// Notifies the coordinator's notifier of an event that belongs to no run.
     pub fn notify_event(&self, event: &str, text: &str) {
         let Some(destination) = self.destinations.default_notifier() else { return };
-        let message = notifier::event_message(event, text);
+        let message = notifier::event_message(self.destinations.namespace(), event, text);
         self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
 
@@ -91,7 +98,7 @@ impl RunSinks {
         Destination { sink, identity, shared_host }: Destination,
         attempt: impl Fn(&dyn RunSink) -> Result<(), Error> + Send + 'static,
     ) {
-        if !run.is_some_and(|run| self.quarantine.contains(run)) {
+        if !run.is_some_and(|run| self.quarantine.contains(self.destinations.namespace(), run)) {
             let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
             self.queues.push(QueueKey { dedicated: identity, shared: shared_host }, delivery);
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::files;
@@ -20,6 +21,8 @@ const RETENTION: Duration = Duration::from_secs(400 * 24 * 3_600);
 /// The tombstone of one removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tombstone {
+    /// The namespace of the runs and the blobs.
+    pub namespace: Namespace,
     /// The attempts that have written output.
     pub attempts: BTreeSet<Fence>,
     /// Blobs that no other run references.
@@ -105,7 +108,7 @@ impl Tombstones {
 impl Tombstone {
     /// One line per item.
     pub fn encode(&self) -> String {
-        let mut text = format!("since {}\n", self.since.0);
+        let mut text = format!("namespace {}\nsince {}\n", self.namespace, self.since.0);
         // Writing to a string cannot fail.
         self.attempts.iter().for_each(|fence| _ = writeln!(text, "attempt {fence}"));
         self.blobs.iter().for_each(|blob| _ = writeln!(text, "blob {blob}"));
@@ -116,6 +119,7 @@ impl Tombstone {
         let mut tombstone = Tombstone::default();
         for line in text.lines() {
             match line.split_once(' ')? {
+                ("namespace", name) => tombstone.namespace = name.parse().ok()?,
                 ("since", time) => tombstone.since = WallTime(time.parse().ok()?),
                 ("attempt", fence) => _ = tombstone.attempts.insert(Fence(fence.parse().ok()?)),
                 ("blob", blob) => _ = tombstone.blobs.insert(Digest::from_hex(blob)?),
@@ -136,6 +140,7 @@ mod tests {
     fn tombstones_are_ordered_and_survive_a_restart() {
         let dir = TempDir::new().unwrap();
         let tombstone = |fence| Tombstone {
+            namespace: "ml".parse().unwrap(),
             attempts: BTreeSet::from([Fence(fence), Fence(9)]),
             blobs: BTreeSet::from([Digest([7; 32])]),
             since: WallTime(-5),

@@ -9,6 +9,7 @@ use dagmar_common::error::Code;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{Sequenced, ToWorker};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
@@ -21,9 +22,10 @@ use tokio::runtime::Runtime;
 
 use super::*;
 use crate::ClusterBackend;
+use crate::background::leader_tasks::TaskThreads;
 use crate::grpc::blobs::ClusterBlobs;
-use crate::history::HistoryConfig;
 use crate::history::store::SegmentStore;
+use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::testing::{stubs, submission};
 use crate::raft::backup::write_backup;
 use crate::raft::restore;
@@ -73,21 +75,25 @@ impl TestCoordinator {
             store,
             cache_bytes: 1 << 20,
             logs: logs.clone(),
-            driver: handle.clone(),
+            driver: handle.within(&Namespace::DEFAULT),
             is_leader: Box::new(|| true),
         });
         let history = history.unwrap();
         let log = OpenLog::open_or_create(&data_dir.join("log")).unwrap();
+        let run_sinks = RunSinks::new(Default::default(), Default::default());
+        let tasks = TaskThreads::new(
+            handle.within(&Namespace::DEFAULT),
+            Arc::new(dagmar_storage::NoBlobs),
+            None,
+        );
         let config = CoordinatorConfig {
-            child_starter: None,
             initial_log: InitialLog::Open(Box::new(log)),
             peers: None,
             local_worker: None,
             election_timeout: None,
             lost_after: None,
-            history: Some(history.clone()),
-            run_sinks: RunSinks::new(Default::default(), Default::default()),
-            blobs: Arc::new(dagmar_storage::NoBlobs),
+            tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone()).unwrap()),
+            run_sinks,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
         let blobs = ClusterBlobs::open(&data_dir.join("blobs"), None, RUNTIME.handle()).unwrap();
@@ -384,7 +390,8 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
         std::fs::write(&path, text).unwrap();
         std::fs::File::open(path).unwrap().set_modified(clock::system(time)).unwrap();
     }
-    cluster.service.0.expire_output(now.plus(Span(30 * day.0)), None).unwrap();
+    let until = cluster.service.0.output_archived_until(now.plus(Span(30 * day.0))).unwrap();
+    cluster.logs.remove_before(until).unwrap();
     assert_eq!(log_segments::segments_in(&directory).unwrap(), [2]);
     // A worker that still has the first segment does not send it again.
     assert_eq!(cluster.logs.segment_lengths(worker).unwrap()[0], (1, 4));

@@ -7,13 +7,14 @@ use dagmar_client::connection::{Address, DEFAULT_PORT};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
+use dagmar_common::namespace::Granted;
 use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_integrations::web_url::WebUrl;
 use dagmar_replica::ELECTION_TIMEOUT_RANGE;
-use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
+use dagmar_storage::bucket::WatchedPrefix;
 
 use crate::auth::oidc::IdentityProviders;
 use crate::auth::tls::PublicCertificate;
@@ -66,6 +67,8 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "URL", global = true)]
     pub store: Option<String>,
     /// Disk space for cached files of --store, such as 200GB [default: 20GB]
+    ///
+    /// Each namespace has a cache of this size.
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
     #[arg(value_parser = dagmar_daemon::config::parse_size)]
     pub cache_size: Option<u64>,
@@ -75,10 +78,12 @@ pub struct CoordinatorArguments {
     /// file:///DIRECTORY (repeatable) [default: none]
     ///
     /// The coordinator lists it with its own credentials. Use the same prefixes on every host.
-    #[arg(long, value_name = "PREFIX", value_delimiter = ',', global = true)]
+    #[arg(long, value_name = "[NAMESPACES:]PREFIX", value_delimiter = ',', global = true)]
     #[arg(value_parser = parse_watched_prefix)]
-    pub allow_input: Vec<WatchedPrefix>,
+    pub allow_input: Vec<Granted<WatchedPrefix>>,
     /// Let pipelines watch every bucket and directory that this coordinator can list
+    ///
+    /// This applies to the default namespace only.
     #[arg(long, global = true)]
     pub allow_any_input: bool,
     /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster
@@ -102,8 +107,8 @@ pub struct CoordinatorArguments {
     ///
     /// The conditions and sections of the run are not evaluated, and the run sends no notifications
     /// and is not archived. Pass the flag to every coordinator.
-    #[arg(long, value_name = "RUN", value_parser = parse_run_id, global = true)]
-    pub quarantine: Vec<RunId>,
+    #[arg(long, value_name = "[NAMESPACE:]RUN", value_parser = parse_run_id, global = true)]
+    pub quarantine: Vec<Granted<RunId>>,
     /// Reassign a worker's steps after this time without contact [default: 5m]
     ///
     /// The minimum is 60s. A worker's own --lost-after takes precedence.
@@ -155,18 +160,11 @@ impl CoordinatorArguments {
         let files = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
         files.map(|(certificate, key)| PublicCertificate::open(certificate, key)).transpose()
     }
-
-    pub(super) fn allowed_prefixes(&self) -> AllowedPrefixes {
-        if self.allow_any_input {
-            AllowedPrefixes::Any
-        } else {
-            AllowedPrefixes::Below(self.allow_input.clone())
-        }
-    }
 }
 
-fn parse_watched_prefix(text: &str) -> Result<WatchedPrefix, String> {
-    WatchedPrefix::parse(text).map_err(|error| [error.details, error.help].concat().join("; "))
+fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, String> {
+    Granted::parse(text, WatchedPrefix::parse)
+        .map_err(|error| [error.details, error.help].concat().join("; "))
 }
 
 fn parse_duration(text: &str) -> Result<Span, String> {
@@ -174,8 +172,8 @@ fn parse_duration(text: &str) -> Result<Span, String> {
     span.ok_or_else(|| "expected a duration such as 30d, 12h or 90s".to_owned())
 }
 
-fn parse_run_id(text: &str) -> Result<RunId, String> {
-    check_run_id(text).map_err(|error| error.message)
+fn parse_run_id(text: &str) -> Result<Granted<RunId>, String> {
+    Granted::parse(text, check_run_id).map_err(|error| error.message)
 }
 
 fn parse_election_timeout(text: &str) -> Result<Span, String> {

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
-use dagmar_api::RunService;
 use dagmar_client::connection::{Address, DEFAULT_PORT, install_crypto_provider};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
@@ -24,6 +23,7 @@ use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
 use members::ClusterMember;
+pub(crate) use members::is_leader;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -35,40 +35,30 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::members::Members;
 use crate::auth::tls;
-use crate::background::child_runs::LateChildStarter;
-use crate::background::object_poller::ObjectPoller;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::grpc::access::AccessGrpc;
-use crate::grpc::blobs::{ClusterBlobs, NamedStore};
+use crate::grpc::blobs::NamedStore;
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::login::LoginGrpc;
 use crate::grpc::namespaces::NamespaceGrpc;
-use crate::grpc::overview::OverviewGrpc;
-use crate::grpc::pipelines::PipelineGrpc;
-use crate::grpc::pools::PoolGrpc;
-use crate::grpc::runs::RunGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
-use crate::history::store::SegmentStore;
-use crate::history::{ClusterHistory, HistoryConfig};
 use crate::monitoring::{self, Monitor, Subjects};
-use crate::pipelines::{Launcher, Pipelines};
+use crate::namespaces::{ClusterResources, NamespaceRegistry};
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
 use crate::raft::open::{OpenError, OpenLog};
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
-use crate::{ClusterBackend, Coordinator, CoordinatorConfig, web};
+use crate::{Coordinator, CoordinatorConfig, web};
 
 /// The file with the listen address: the only way to learn a port that the kernel chose.
 const ADDRESS_FILE: &str = "address";
 /// The file with the URL and name of the shared store that was used last.
 const STORE_FILE: &str = "store";
-/// Finished runs are cached in addition to files, in 1/n of `--cache-size`.
-const HISTORY_CACHE_SHARE: u64 = 10;
 /// How often the daemon checks that its driver is still running.
 const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -155,59 +145,36 @@ fn run_daemon(
         members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
     });
     let backups = backups.transpose()?;
-    let history = ClusterHistory::start(HistoryConfig {
-        data_dir,
-        store: segment_store(durable, data_dir, runtime)?,
-        cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
-        logs: output.clone(),
-        driver: handle.clone(),
-        is_leader: members::is_leader(roster.clone()),
-    })?;
-    let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime.handle())?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
-        .with_stores(blobs.locator(), output.clone())
         .with_alerts(AlertMode::Cluster { ui_url: Some(ui_url(arguments, address).into()) });
-    let child_starter = LateChildStarter::default();
+    let (task_sender, tasks) = crossbeam_channel::unbounded();
     let config = CoordinatorConfig {
-        child_starter: Some(child_starter.clone()),
         initial_log,
         peers: members.as_ref().map(ClusterMember::parts),
         election_timeout: Some(arguments.elect_after),
         local_worker: None,
         lost_after: arguments.lost_after,
-        history: Some(history.clone()),
+        tasks: Box::new(task_sender),
         run_sinks: run_sinks.clone(),
-        blobs: Arc::new(blobs.clone()),
     };
     let coordinator = Coordinator::start(config, (handle, inputs), transport)
         .map_err(|error| spawn_error(&error))?;
-    let (live, destinations) = (coordinator.live_runs(output.clone()), run_sinks.destinations());
-    let backend = ClusterBackend::new(
-        live.clone(),
-        history.clone(),
-        blobs.clone(),
-        output.clone(),
-        backups.clone(),
-        destinations.clone(),
-    );
-    let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
-    let _sweeper = Sweeper::start(backend.clone(), arguments.keep_runs, roster.clone())
-        .map_err(|error| spawn_error(&error))?;
-    let objects =
-        ObjectPoller::start(driver.clone(), roster.clone(), arguments.allowed_prefixes())?;
-    let (wake, woken) = crossbeam_channel::bounded(1);
-    let pipelines = Arc::new(Pipelines {
-        driver: driver.clone(),
-        runs: runs.clone(),
-        blobs: blobs.clone(),
-        destinations: destinations.clone(),
-        objects,
-        wake,
-        launch_errors: Default::default(),
-    });
-    child_starter.get_or_init(|| pipelines.clone());
-    let _launcher = Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
+    let live = coordinator.live_runs(output.clone());
+    let resources = ClusterResources {
+        data_dir: data_dir.to_owned(),
+        store: shared,
+        runtime: runtime.handle().clone(),
+        live: live.clone(),
+        roster: roster.clone(),
+        output: output.clone(),
+        backups: backups.clone(),
+        run_sinks,
+        allowed_inputs: arguments.allow_input.clone(),
+        allows_any_input: arguments.allow_any_input,
+    };
+    let namespaces = NamespaceRegistry::start(resources, tasks)?;
+    let _sweeper = Sweeper::start(namespaces.clone(), arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
     let is_leader = members::is_leader(roster.clone());
     let member_registry =
@@ -217,8 +184,7 @@ fn run_daemon(
         data_dir: data_dir.to_owned(),
         roster,
         backups,
-        history,
-        pipelines: pipelines.clone(),
+        namespaces: namespaces.clone(),
     };
     let monitor = Monitor::start(subjects, recorder, runtime.handle())?;
     let peers = members.as_ref().map(|members| (members.roster.clone(), members.network.clone()));
@@ -228,16 +194,11 @@ fn run_daemon(
     let external = external_address(advertised, address);
     let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
     let access_service = AccessGrpc::server(member_registry.clone(), external);
-    let routes = Routes::new(RunGrpc::server(runs.clone()))
-        .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(RunGrpc::step_server(runs.clone()))
-        .add_service(OverviewGrpc::server(backend, Some(pipelines.clone())))
-        .add_service(PipelineGrpc::server(pipelines))
+    let routes = namespaces
+        .routes()
         .add_service(WorkerGrpc::server(leases, output))
-        .add_service(NamespaceGrpc::server(live.clone()))
-        .add_service(PoolGrpc::server(Arc::new(live.clone())))
+        .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
         .add_service(WorkerAdminGrpc::server(live))
-        .add_service(blobs.with_leases(coordinator.handle().clone()).server())
         .add_service(status)
         .add_service(LoginGrpc::server(identity_providers, member_registry.clone()))
         .add_service(access_service);
@@ -253,19 +214,6 @@ fn run_daemon(
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });
     shut_down(coordinator).and(served)
-}
-
-/// The shared store if there is one, which takes over the runs that ended without it.
-fn segment_store(
-    shared: Option<&NamedStore>,
-    data_dir: &Path,
-    runtime: &Runtime,
-) -> Result<SegmentStore, Error> {
-    let Some(shared) = shared else {
-        return SegmentStore::local(data_dir, runtime.handle().clone());
-    };
-    let store = SegmentStore::new(shared.store.clone(), runtime.handle().clone());
-    store.take_over(data_dir).map(|()| store)
 }
 
 /// Adds the public methods, and for one of several coordinators the methods of its peers.
@@ -514,7 +462,7 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
     fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
 }
 
-fn spawn_error(error: &io::Error) -> Error {
+pub(crate) fn spawn_error(error: &io::Error) -> Error {
     Error::new(Code::Busy, "cannot start threads")
         .with_detail(error.to_string())
         .with_help("stop other processes of this user, or raise `ulimit -u`")

@@ -17,13 +17,13 @@ use super::spawn_error;
 use crate::auth::authority::CertificateAuthority;
 use crate::history::store::SegmentStore;
 use crate::raft::backup;
-use crate::raft::restore::{self, FinishedRuns, RestoreSummary};
+use crate::raft::restore::{self, FinishedRuns, HistoryPositions, RestoreSummary};
 use crate::raft::store::LocalLogStore;
 
 /// The temporary name of a downloaded backup in the data directory.
 const DOWNLOADED_BACKUP_FILE: &str = "backup";
 /// Marks a new log that has not been compared with the ended runs of a store yet. It has the
-/// position of the history in the backup.
+/// position of each history in the backup, as lines of `NAMESPACE POSITION`.
 const RECONCILE_MARKER_FILE: &str = "restored";
 
 /// Refuses to create a new CA for an old state: nobody could authenticate any more.
@@ -84,7 +84,11 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
                 backup::newest(&store).await?.ok_or_else(|| no_backup_error(source))?;
             store.get_file(&name, &file).await.map(|()| created_at)
         })?;
-        let restored = restore::from_backup(&file, &log, &finished_runs(&store, &runtime, None))?;
+        let restored = restore::from_backup(
+            &file,
+            &log,
+            &finished_runs(&store, &runtime, Default::default()),
+        )?;
         // The contents are in the log now.
         let _ = std::fs::remove_file(&file);
         (restored, Some(created_at))
@@ -97,24 +101,28 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     print_summary(&restored, &format!("only changes made {since} are lost"))
 }
 
-fn finished_runs(
-    store: &SharedStore,
-    runtime: &Runtime,
-    since: Option<HistoryPosition>,
-) -> FinishedRuns {
+fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions) -> FinishedRuns {
     FinishedRuns { store: Some(SegmentStore::new(store.clone(), runtime.handle().clone())), since }
 }
 
 /// Defers the comparison to the first start, which has the store's URL and credentials.
 fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
-    let earlier = deferred_position(data_dir)?.unwrap_or(restored.history_position);
-    let position = earlier.min(restored.history_position).to_string();
-    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), position.as_bytes())
+    let mut positions = restored.history_positions.clone();
+    for (namespace, earlier) in deferred_positions(data_dir)?.unwrap_or_default() {
+        positions.entry(namespace).and_modify(|position| *position = earlier.min(*position));
+    }
+    let lines = positions.iter().map(|(namespace, position)| format!("{namespace} {position}"));
+    let text = Vec::from_iter(lines).join("\n");
+    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), text.as_bytes())
 }
 
-fn deferred_position(data_dir: &Path) -> Result<Option<HistoryPosition>, Error> {
+fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error> {
     let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
-    Ok(bytes.map(|it| HistoryPosition(String::from_utf8_lossy(&it).parse().unwrap_or_default())))
+    let parse = |line: &str| {
+        let (namespace, position) = line.split_once(' ')?;
+        Some((namespace.parse().ok()?, HistoryPosition(position.parse().unwrap_or_default())))
+    };
+    Ok(bytes.map(|it| String::from_utf8_lossy(&it).lines().filter_map(parse).collect()))
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
@@ -125,11 +133,11 @@ pub fn reconcile_with_store(
     runtime: &Runtime,
 ) -> Result<(), Error> {
     let (marker, log) = (data_dir.join(RECONCILE_MARKER_FILE), data_dir.join("log"));
-    let Some(since) = deferred_position(data_dir)? else { return Ok(()) };
+    let Some(since) = deferred_positions(data_dir)? else { return Ok(()) };
     if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
         let restored =
-            restore::from_survivor(&log, &old_log, &finished_runs(store, runtime, Some(since)))?;
+            restore::from_survivor(&log, &old_log, &finished_runs(store, runtime, since))?;
         tracing::info!(
             live_runs = restored.live_runs,
             "reconciled the backup with the archived runs in the store"
@@ -187,10 +195,15 @@ fn format_after(time: WallTime) -> String {
 
 fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
     let runs = format_count(restored.live_runs as u64, "live run");
-    let paused = restored.paused.iter().map(|(run, steps)| {
+    let paused = restored.paused.iter().map(|(namespace, run, steps)| {
+        let flag = if namespace.is_default() {
+            String::new()
+        } else {
+            format!(" --namespace {namespace}")
+        };
         format!(
             "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
-             run: dagmar resume {run}\n",
+             run: dagmar resume {run}{flag}\n",
             steps.join(", ")
         )
     });

@@ -38,7 +38,7 @@ use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::free_space;
 use crate::grpc::checkpoints;
-use crate::raft::handle::DriverHandle;
+use crate::raft::handle::NamespaceHandle;
 
 /// A store that all hosts of the cluster use.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub struct ClusterBlobs {
     runtime: Handle,
     deletion_lock: Arc<deletion_lock::DeletionLock>,
     /// Knows who holds which lease. Without it, nobody may write a cache entry.
-    driver: Option<DriverHandle>,
+    driver: Option<NamespaceHandle>,
 }
 
 impl ClusterBlobs {
@@ -85,7 +85,7 @@ impl ClusterBlobs {
     }
 
     /// Lets the holders of leases write cache entries.
-    pub fn with_leases(self, driver: DriverHandle) -> ClusterBlobs {
+    pub fn with_leases(self, driver: NamespaceHandle) -> ClusterBlobs {
         ClusterBlobs { driver: Some(driver), ..self }
     }
 

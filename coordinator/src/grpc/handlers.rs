@@ -7,7 +7,7 @@ use dagmar_proto::convert::{MalformedMessage, to_status};
 use tonic::Status;
 
 /// Runs `work` on the blocking pool.
-pub(super) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
+pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {

@@ -17,14 +17,19 @@ use tonic::{Request, Response, Status};
 use super::handlers::blocking;
 use crate::auth::caller::Caller;
 use crate::live_runs::{LiveRuns, check_reply};
+use crate::namespaces::NamespaceRegistry;
 
 pub struct NamespaceGrpc {
     live: Arc<LiveRuns>,
+    registry: Arc<NamespaceRegistry>,
 }
 
 impl NamespaceGrpc {
-    pub fn server(live: LiveRuns) -> NamespaceServiceServer<NamespaceGrpc> {
-        NamespaceServiceServer::new(NamespaceGrpc { live: Arc::new(live) })
+    pub fn server(
+        live: LiveRuns,
+        registry: Arc<NamespaceRegistry>,
+    ) -> NamespaceServiceServer<NamespaceGrpc> {
+        NamespaceServiceServer::new(NamespaceGrpc { live: Arc::new(live), registry })
     }
 
     async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Status> {
@@ -72,7 +77,9 @@ impl NamespaceService for NamespaceGrpc {
         &self,
         request: Request<v1::RemoveNamespaceRequest>,
     ) -> Result<Response<v1::RemoveNamespaceResponse>, Status> {
-        self.change(request.into_inner().name, NamespaceChange::Remove).await?;
+        let name = request.into_inner().name;
+        blocking(&self.registry, move |registry| registry.remove(&Namespace::parse(&name)?))
+            .await?;
         Ok(Response::new(v1::RemoveNamespaceResponse {}))
     }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::pool::{self, PoolOccupancy};
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::PoolView;
 use dagmar_proto::convert::to_status;
@@ -58,18 +57,24 @@ impl PoolService for PoolGrpc {
 impl dagmar_api::PoolService for LiveRuns {
     fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
         pool::check_name(name)?;
-        check_reply(
-            self.propose_once(Command::SetPool { name: name.to_owned(), size: Some(size) })?,
-        )
+        check_reply(self.propose_once(Command::SetPool {
+            namespace: self.namespace.clone(),
+            name: name.to_owned(),
+            size: Some(size),
+        })?)
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
-        Ok(self.read(State::pools)?.into_iter().map(message).collect())
+        Ok(self.scoped().read(|state| state.pools())?.into_iter().map(message).collect())
     }
 
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         pool::check_name(name).map_err(|_| pool::not_found(name))?;
-        check_reply(self.propose_once(Command::SetPool { name: name.to_owned(), size: None })?)
+        check_reply(self.propose_once(Command::SetPool {
+            namespace: self.namespace.clone(),
+            name: name.to_owned(),
+            size: None,
+        })?)
     }
 }
 

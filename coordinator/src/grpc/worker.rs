@@ -81,8 +81,8 @@ impl WorkerService for WorkerGrpc {
             blocking(&self.logs, move |logs| logs.next_removal(worker, after_sequence)).await?;
         let horizon = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
         let removal = next.map_or_else(v1::Removal::default, |(number, tombstone)| v1::Removal {
-            namespace: String::new(),
             sequence: number,
+            namespace: tombstone.namespace.to_field(),
             fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
             digests: digest_bytes(tombstone.blobs),
             earliest_output_time: Some(timestamp(tombstone.since)),

@@ -5,8 +5,7 @@ use std::io;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::record::RunRecord;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::query::RunView;
+use dagmar_coordinator_core::query::{NamespaceView, RunView};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive;
 use dagmar_runs::history::segment::HistorySegmentWriter;
@@ -70,14 +69,14 @@ fn archive_batch(
     };
     let mut leaving = Vec::new();
     for (run, progress) in batch.iter_mut() {
-        if *progress == Progress::Written && driver.is_held(*run) {
+        if *progress == Progress::Written && driver.cluster().is_held(*run) {
             *progress = Progress::Held;
         }
         leaving.extend((*progress == Progress::Written).then_some(*run));
     }
     if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
         // This coordinator no longer leads. It keeps the runs until the next leader has them.
-        let has_left = move |state: &State| {
+        let has_left = move |state: NamespaceView<'_>| {
             leaving.into_iter().filter(|run| state.run(*run).is_none()).collect()
         };
         leaving = driver.read(has_left)?;
@@ -94,7 +93,7 @@ fn write_batch(
     let unwritten = batch.iter().filter(|(_, progress)| **progress == Progress::Unwritten);
     let unwritten: Vec<RunNo> = unwritten.map(|(run, _)| *run).collect();
     let numbers = unwritten.clone();
-    let (ids, position) = history.driver().read(move |state: &State| {
+    let (ids, position) = history.driver().read(move |state| {
         let runs = numbers.into_iter().filter_map(|run| state.run(run));
         (runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(), state.history_position())
     })?;

@@ -1,4 +1,4 @@
-//! The finished runs of a cluster.
+//! The finished runs of one namespace of a cluster.
 //!
 //! They are in segments in the object store. A coordinator's index and its cached blocks can be
 //! deleted at any time. The replicated state counts the changes to the history, so a coordinator
@@ -42,7 +42,7 @@ use self::cache::BlockCache;
 use self::damage::DamagedSegments;
 use self::store::SegmentStore;
 use self::sync::Rounds;
-use crate::raft::handle::DriverHandle;
+use crate::raft::handle::NamespaceHandle;
 use crate::worker_logs::WorkerLogs;
 
 /// A segment is closed, and no longer merged, when it reaches this size.
@@ -57,7 +57,7 @@ pub struct HistoryConfig<'a> {
     /// The disk space for blocks of segments; 0 if the store is on the same disk.
     pub cache_bytes: u64,
     pub logs: Arc<WorkerLogs>,
-    pub driver: DriverHandle,
+    pub driver: NamespaceHandle,
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -74,7 +74,7 @@ struct Shared {
     rounds: Rounds,
     damaged: DamagedSegments,
     logs: Arc<WorkerLogs>,
-    driver: DriverHandle,
+    driver: NamespaceHandle,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// Held from the proposal of a change until the index has its position.
     commit_lock: Mutex<()>,
@@ -162,6 +162,13 @@ impl ClusterHistory {
         self.0.rounds.wait(SYNC_TIMEOUT)
     }
 
+    /// Whether the store has no finished run. Fails if some of it cannot be read.
+    pub fn is_empty(&self) -> Result<bool, Error> {
+        self.refresh()?;
+        self.health_error().map_or(Ok(()), Err)?;
+        Ok(self.index().runs().all(Default::default()).next().transpose()?.is_none())
+    }
+
     /// What a submission must say about its id. The state refuses it if the index is too far behind.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
         if is_generated && self.rebuild_error().is_some() {
@@ -206,7 +213,8 @@ impl ClusterHistory {
     /// Records a change to the history in the log, and takes archived runs out of the state.
     pub(crate) fn commit(&self, runs: Vec<RunNo>) -> Result<(), Error> {
         let _guard = self.lock_commits();
-        match self.driver().propose(Command::Archived { runs })? {
+        let namespace = self.driver().namespace().clone();
+        match self.driver().cluster().propose(Command::Archived { namespace, runs })? {
             Reply::Created(position) => self.index().advance_to(HistoryPosition(position)),
             _ => Err(Error::new(Code::Unreachable, "another coordinator has become the leader")),
         }
@@ -291,7 +299,7 @@ impl ClusterHistory {
         &self.0.logs
     }
 
-    fn driver(&self) -> &DriverHandle {
+    fn driver(&self) -> &NamespaceHandle {
         &self.0.driver
     }
 

@@ -123,7 +123,7 @@ impl OutputCompleter {
         self.backoffs.retain(|key, _| lacking.contains_key(key));
         let now = Instant::now();
         let due = lacking.into_keys().filter(|key| {
-            !history.driver().quarantine().contains(&key.0)
+            !history.driver().is_quarantined(&key.0)
                 && self.backoffs.get(key).is_none_or(|(due, _)| *due <= now)
         });
         let due = Vec::from_iter(due);

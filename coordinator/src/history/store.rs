@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use dagmar_api::new_request_id;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::HistoryPosition;
+use dagmar_common::namespace::Namespace;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::history::segment::{
     FinishedSegment, HistoryEntry, PackedArchive, read_contents, read_verified,
@@ -40,6 +41,10 @@ impl SegmentStore {
     pub fn local(data_dir: &Path, runtime: Handle) -> Result<Self, Error> {
         let store = SharedStore::open(&format!("file://{}", data_dir.display()))?;
         Ok(SegmentStore::new(store, runtime))
+    }
+
+    pub fn for_namespace(&self, namespace: &Namespace) -> Self {
+        SegmentStore::new(self.store.for_namespace(namespace), self.runtime.clone())
     }
 
     /// Moves the segments of a data directory into this store.

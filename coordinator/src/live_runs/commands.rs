@@ -26,8 +26,8 @@ use dagmar_runs::steps::RunScan;
 use super::explain::{self, Liveness, LockHolders};
 use crate::history::ClusterHistory;
 use crate::live_runs::{
-    LiveRuns, change_streams, check_reply, leader_changed_error, log_streams, no_such_run,
-    progress_of, refusal_error, run_log_of, summary,
+    LiveRuns, change_streams, check_reply, copied_run, leader_changed_error, log_streams,
+    no_such_run, progress_of, refusal_error, run_log_of, summary,
 };
 use crate::quarantine;
 use crate::raft::handle::PROPOSAL_ATTEMPTS_MAX;
@@ -42,9 +42,9 @@ impl LiveRuns {
         run: &RunId,
         decision: &ApprovalRequest,
     ) -> Result<query::PendingApproval, Error> {
-        let id = run.clone();
+        let (namespace, id) = (self.namespace.clone(), run.clone());
         let read = move |state: &State| {
-            Some(query::pending_approvals(state, state.find_run(&id)?.number()))
+            Some(query::pending_approvals(state, state.within(&namespace).find_run(&id)?.number()))
         };
         let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
         let mut matching = pending
@@ -80,7 +80,7 @@ impl LiveRuns {
 
     /// The reason to show for a quarantined run.
     fn quarantine_reason(&self, run: &RunId) -> Option<Explanation> {
-        self.handle.quarantine().contains(run).then(|| Explanation {
+        self.scoped().is_quarantined(run).then(|| Explanation {
             details: vec![format!("restart the coordinators without `--quarantine {run}`")],
             ..Explanation::new("", format!("the run is quarantined: {}", quarantine::DESCRIPTION))
         })
@@ -111,6 +111,8 @@ impl LiveRuns {
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
         let mut context = submission.context.clone();
+        // Every run starts here, so no client chooses this.
+        context.namespace = self.namespace.to_field();
         // Only a submission of this process itself has no submitter yet.
         context.submitter.get_or_insert_with(user::submitter);
         context.validate()?;
@@ -178,18 +180,21 @@ impl LiveRuns {
 
     /// Names the steps of a run that no current worker can run, and its undefined pools.
     pub fn unschedulable_steps(&self, run: &RunId) -> Result<Vec<String>, Error> {
-        let id = run.clone();
+        let (namespace, id) = (self.namespace.clone(), run.clone());
         let read = move |state: &State| {
             let members = || state.workers().filter(|worker| !worker.is_removed);
-            let run = state.find_run(&id).map(|run| run.number());
-            let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
-                vec![explain::no_workers_message(members().next().is_some())]
-            } else {
-                explain::unschedulable_messages(
-                    run.map_or_else(Vec::new, |run| query::unschedulable_steps(state, run)),
-                )
-            };
-            let pools = run.into_iter().flat_map(|run| state.undefined_pools_of(run));
+            let run = state.within(&namespace).find_run(&id);
+            let mut lines =
+                if members().all(|worker| worker.ready_session.is_none()) {
+                    vec![explain::no_workers_message(members().next().is_some())]
+                } else {
+                    explain::unschedulable_messages(run.map_or_else(Vec::new, |run| {
+                        query::unschedulable_steps(state, run.number())
+                    }))
+                };
+            let pools = run
+                .into_iter()
+                .flat_map(|run| state.within(&namespace).undefined_pools(run.graph()));
             lines.extend(pools.map(|name| explain::undefined_pool_message(&name)));
             lines
         };
@@ -197,8 +202,13 @@ impl LiveRuns {
     }
 
     pub fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        let list = |state: &State, running_trials: &RunningTrials| {
-            state.runs().map(|view| summary(&view.with_running(running_trials))).collect()
+        let namespace = self.namespace.clone();
+        let list = move |state: &State, running_trials: &RunningTrials| {
+            state
+                .within(&namespace)
+                .runs()
+                .map(|view| summary(&view.with_running(running_trials)))
+                .collect()
         };
         self.handle.read_with_running_trials(list).map_err(|stopped| self.stopped_error(stopped))
     }
@@ -210,8 +220,7 @@ impl LiveRuns {
         read: impl FnOnce(RunScan<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let (state, running_trials) = self.copy_of_run(run)?;
-        let view =
-            state.find_run(run).ok_or_else(|| no_such_run(run))?.with_running(&running_trials);
+        let view = copied_run(&state, run)?.with_running(&running_trials);
         let mut entries = view.node_records().map(Ok);
         read(RunScan { graph: view.graph(), record: &view.record(), entries: &mut entries })
     }
@@ -281,12 +290,12 @@ impl RunAccess for LiveRuns {
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
-        if self.handle.quarantine().contains(run) {
+        if self.scoped().is_quarantined(run) {
             // Closing steps would wait for their conditions forever.
             return self.cancel_without_finalizers(run, request, reason);
         }
         let (run, reason) = (run.clone(), reason.to_string());
-        self.propose(&Command::Cancel { request, run, reason })
+        self.propose(&Command::Cancel { namespace: self.namespace.clone(), request, run, reason })
     }
 
     fn cancel_without_finalizers(
@@ -297,6 +306,7 @@ impl RunAccess for LiveRuns {
     ) -> Result<(), Error> {
         // The second cancel ends closing steps. Both share a log entry, so none of them starts.
         let cancel = |request| Command::Cancel {
+            namespace: self.namespace.clone(),
             request: RequestId(request),
             run: run.clone(),
             reason: reason.to_string(),
@@ -306,7 +316,7 @@ impl RunAccess for LiveRuns {
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let (run, by) = (run.clone(), by.map(str::to_owned));
-        self.propose(&Command::Pause { request, run, by })
+        self.propose(&Command::Pause { namespace: self.namespace.clone(), request, run, by })
     }
 
     fn retry_steps(
@@ -327,11 +337,16 @@ impl RunAccess for LiveRuns {
                 "dagmar retry {run} --step {}    after the run has ended",
                 shell_quote(&path)
             );
-            self.propose(&Command::RetryStep(RetryStep { request, run: run.clone(), path }))
-                .map_err(|error| match error.code {
-                    Code::StillRunning => error.with_help(help),
-                    _ => error,
-                })?;
+            self.propose(&Command::RetryStep(RetryStep {
+                namespace: self.namespace.clone(),
+                request,
+                run: run.clone(),
+                path,
+            }))
+            .map_err(|error| match error.code {
+                Code::StillRunning => error.with_help(help),
+                _ => error,
+            })?;
         }
         Ok(())
     }
@@ -357,9 +372,9 @@ impl RunAccess for LiveRuns {
     }
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
-        let (id, path) = (run.clone(), path.map(str::to_owned));
+        let (namespace, id, path) = (self.namespace.clone(), run.clone(), path.map(str::to_owned));
         let read = move |state: &State, running_trials: &RunningTrials| {
-            let number = state.find_run(&id)?.number();
+            let number = state.within(&namespace).find_run(&id)?.number();
             let reasons = query::wait_reasons(state, running_trials, number, path.as_deref());
             Some((path, reasons, state.log_time().max(running_trials.now)))
         };

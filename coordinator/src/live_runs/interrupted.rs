@@ -8,6 +8,7 @@ use dagmar_api::{
 };
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId, check_run_id};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunHold;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::watch::{
@@ -73,7 +74,7 @@ impl InterruptedRuns {
 
     fn read_run<T>(&self, run: &RunId, read: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let view = state.find_run(run).ok_or_else(|| no_such_run(run))?;
+        let view = state.within_default().find_run(run).ok_or_else(|| no_such_run(run))?;
         Ok(read(&view.with_running(&self.running_trials)))
     }
 }
@@ -81,7 +82,11 @@ impl InterruptedRuns {
 impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let runs = std::slice::from_ref(run);
-        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone_runs(runs);
+        let copy = self
+            .state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_runs(&Namespace::DEFAULT, runs);
         let mut run_log = run_log_of(copy, self.running_trials.clone(), run)?;
         run_log.record.hold = Some(RunHold::Interrupted);
         Ok(run_log)

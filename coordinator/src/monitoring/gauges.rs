@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crossbeam_channel::bounded;
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
@@ -39,13 +40,18 @@ struct StateSummary {
     pending_notifications: usize,
     pipeline_count: usize,
     /// Empty on a follower.
-    pipelines: Vec<(Arc<str>, LatestResults)>,
+    pipelines: Vec<(Namespace, Arc<str>, LatestResults)>,
 }
 
 impl StateSummary {
     fn read(state: &State, queue: &QueueClock, quarantine: &Quarantine, is_leader: bool) -> Self {
-        let pipelines = state.deployments().iter();
-        let pipelines = pipelines.take(if is_leader { PIPELINE_SERIES_MAX } else { 0 });
+        let deployed = || {
+            state.namespaces().names().flat_map(|namespace| {
+                let all = state.within(namespace).deployments().iter();
+                all.map(|(name, pipeline)| (namespace.clone(), name.clone(), pipeline.results))
+            })
+        };
+        let pipelines = deployed().take(if is_leader { PIPELINE_SERIES_MAX } else { 0 });
         StateSummary {
             totals: state.totals(),
             demand: state.demand(),
@@ -53,8 +59,8 @@ impl StateSummary {
             cluster: ClusterFacts::read(state, quarantine),
             waiting_since: queue.waiting_since(state),
             pending_notifications: state.alerts().pending_count(),
-            pipeline_count: state.deployments().iter().count(),
-            pipelines: pipelines.map(|(name, pipeline)| (name.clone(), pipeline.results)).collect(),
+            pipeline_count: deployed().count(),
+            pipelines: pipelines.collect(),
         }
     }
 }
@@ -93,8 +99,9 @@ impl Monitor {
         );
         if is_leader {
             unavailable_workers(out, &summary.cluster.workers);
-            pipelines(out, &summary.pipelines, |name| {
-                subjects.pipelines.start_error(name).is_some()
+            let services = subjects.namespaces.opened();
+            pipelines(out, &summary.pipelines, |namespace, name| {
+                services.get(namespace).is_some_and(|it| it.pipelines.start_error(name).is_some())
             });
         }
     }
@@ -232,36 +239,40 @@ fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
 
 fn pipelines(
     out: &mut Gauges,
-    pipelines: &[(Arc<str>, LatestResults)],
-    is_blocked: impl Fn(&str) -> bool,
+    pipelines: &[(Namespace, Arc<str>, LatestResults)],
+    is_blocked: impl Fn(&Namespace, &str) -> bool,
 ) {
-    let mut gauge = |name, help, value: &dyn Fn(&str, &LatestResults) -> Option<f64>| {
-        out.declare(name, help);
-        for (pipeline, results) in pipelines {
-            if let Some(value) = value(pipeline, results) {
-                out.sample(&[("pipeline", pipeline)], value);
+    let mut gauge =
+        |name, help, value: &dyn Fn(&Namespace, &str, &LatestResults) -> Option<f64>| {
+            out.declare(name, help);
+            for (namespace, pipeline, results) in pipelines {
+                if let Some(value) = value(namespace, pipeline, results) {
+                    out.sample(
+                        &[("namespace", &namespace.to_field()), ("pipeline", pipeline)],
+                        value,
+                    );
+                }
             }
-        }
-    };
+        };
     gauge(
         "dagmar_pipeline_last_success_timestamp_seconds",
         "When a run of the deployed pipeline last succeeded",
-        &|_, results| Some(timestamp(results.success?.ended)),
+        &|_, _, results| Some(timestamp(results.success?.ended)),
     );
     gauge(
         "dagmar_pipeline_last_success_duration_seconds",
         "How long that run took, from its submission",
-        &|_, results| Some(seconds(results.success?.duration)),
+        &|_, _, results| Some(seconds(results.success?.duration)),
     );
     gauge(
         "dagmar_pipeline_last_failure_timestamp_seconds",
         "When a run of the deployed pipeline last failed",
-        &|_, results| results.failure.map(timestamp),
+        &|_, _, results| results.failure.map(timestamp),
     );
     gauge(
         "dagmar_pipeline_blocked",
         "1 for each deployed pipeline whose runs the leader cannot start",
-        &|pipeline, _| is_blocked(pipeline).then_some(1.0),
+        &|namespace, pipeline, _| is_blocked(namespace, pipeline).then_some(1.0),
     );
 }
 

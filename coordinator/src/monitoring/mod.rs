@@ -23,7 +23,7 @@ use self::checks::Observation;
 use self::workers::{WorkerLog, WorkerStatus};
 use crate::free_space;
 use crate::history::ClusterHistory;
-use crate::pipelines::Pipelines;
+use crate::namespaces::NamespaceRegistry;
 use crate::quarantine::Quarantine;
 use crate::raft::backup::Backups;
 use crate::raft::handle::{Consistency, DriverHandle, DriverInput, StateRead};
@@ -44,8 +44,7 @@ pub struct Subjects {
     pub roster: Option<Arc<Roster>>,
     /// None without a shared store.
     pub backups: Option<Arc<Backups>>,
-    pub history: ClusterHistory,
-    pub pipelines: Arc<Pipelines>,
+    pub namespaces: Arc<NamespaceRegistry>,
 }
 
 pub struct Monitor {
@@ -64,7 +63,7 @@ struct ClusterFacts {
 
 impl ClusterFacts {
     fn read(state: &State, quarantine: &Quarantine) -> ClusterFacts {
-        let backlog = state.archive_backlog(|run| quarantine.contains(run));
+        let backlog = state.archive_backlog(|namespace, run| quarantine.contains(namespace, run));
         ClusterFacts { backlog, workers: state.workers().filter_map(WorkerStatus::of).collect() }
     }
 }
@@ -137,17 +136,29 @@ impl Monitor {
     }
 
     fn observe(&self, cluster: Option<ClusterFacts>) -> Observation {
-        let Subjects { data_dir, roster, backups, history, .. } = &self.subjects;
+        let Subjects { data_dir, roster, backups, .. } = &self.subjects;
         Observation {
             now: clock::wall(),
             is_leader: self.leader() == LeaderLocation::Local,
             cluster,
             disk_error: free_space::check(data_dir).err(),
             store_error: backups.as_ref().map(|_| self.store_error().clone()),
-            history_error: history.health_error(),
+            history_error: self.history_error(ClusterHistory::health_error),
             backup_age: backups.as_ref().and_then(|backups| backups.age()),
             peers: roster.as_deref().map(checks::PeerFacts::of),
         }
+    }
+
+    /// The first error among the histories of all namespaces.
+    fn history_error(&self, check: fn(&ClusterHistory) -> Option<Error>) -> Option<Error> {
+        self.subjects.namespaces.opened().into_iter().find_map(|(namespace, services)| {
+            let error = check(&services.history)?;
+            Some(if namespace.is_default() {
+                error
+            } else {
+                error.at(format!("namespace {namespace}"))
+            })
+        })
     }
 
     fn leader(&self) -> LeaderLocation {
@@ -163,7 +174,8 @@ impl Monitor {
             };
             if let Some(roster) = &self.subjects.roster {
                 // A coordinator that is rebuilding its index should not lead either.
-                let obstacle = failure.clone().or_else(|| self.subjects.history.rebuild_error());
+                let obstacle =
+                    failure.clone().or_else(|| self.history_error(ClusterHistory::rebuild_error));
                 roster.set_store_error(obstacle.map(|error| error.message));
             }
             *self.store_error() = failure;

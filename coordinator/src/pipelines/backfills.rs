@@ -6,7 +6,6 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{
     Backfill, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, PipelineChange,
     PipelineRefusal,
@@ -91,7 +90,7 @@ impl Pipelines {
 
     pub fn list_backfills(&self, name: &str) -> Result<Vec<v1::Backfill>, Error> {
         let pipelines: Vec<(Arc<str>, Arc<DeployedPipeline>)> = match name {
-            "" => self.driver.read(|state: &State| {
+            "" => self.driver.read(|state| {
                 let all = state.deployments().iter().filter(|(_, it)| !it.backfills.is_empty());
                 all.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
             })?,
@@ -139,7 +138,7 @@ impl Pipelines {
     }
 
     fn backfill(&self, id: u64) -> Result<v1::Backfill, Error> {
-        let found = self.driver.read(move |state: &State| {
+        let found = self.driver.read(move |state| {
             let mut all = state.deployments().iter();
             all.find_map(|(name, it)| Some(describe(name, it, it.backfills.get(&id)?)))
         })?;

@@ -11,10 +11,10 @@ use dagmar_common::ids::RequestId;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
 use dagmar_compiler::ParameterSources;
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{
     Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
 };
+use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
@@ -167,7 +167,8 @@ impl Pipelines {
             next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
         };
         let (name, checked) = (name.to_owned(), activation.clone());
-        let check = move |state: &State| state.deployments().check_activation(&name, &checked);
+        let check =
+            move |state: NamespaceView<'_>| state.deployments().check_activation(&name, &checked);
         self.driver.read(check)?.map_err(refusal_error)?;
         Ok(activation)
     }

@@ -11,10 +11,10 @@ use dagmar_common::limits::BACKFILL_PARTITIONS_MAX;
 use dagmar_common::parameter;
 use dagmar_common::partition::{Calendar, PartitionNo};
 use dagmar_common::record::{RunStatus, Submission};
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{
     Condition, DeployedPipeline, MetConditions, PipelineRefusal, PipelineRun, PipelineVersion,
 };
+use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{duration, named_value, run_status_to_wire, timestamp};
 use dagmar_proto::v1;
@@ -34,11 +34,10 @@ impl Pipelines {
         let size =
             Some(request.page_size as usize).filter(|size| (1..PAGE_SIZE_MAX).contains(size));
         let size = size.unwrap_or(PAGE_SIZE_MAX);
-        let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> =
-            self.driver.read(move |state: &State| {
-                let following = state.deployments().after(&request.page_token).take(size + 1);
-                following.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
-            })?;
+        let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
+            let following = state.deployments().after(&request.page_token).take(size + 1);
+            following.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
+        })?;
         let has_more = page.len() > size;
         page.truncate(size);
         let last = page.last().filter(|_| has_more);
@@ -156,7 +155,9 @@ impl Pipelines {
 
 impl DeployedPipelines for Pipelines {
     fn names(&self) -> Result<Vec<Arc<str>>, Error> {
-        let read = |state: &State| state.deployments().iter().map(|(it, _)| it.clone()).collect();
+        let read = |state: NamespaceView<'_>| {
+            state.deployments().iter().map(|(it, _)| it.clone()).collect()
+        };
         Ok(self.driver.read(read)?)
     }
 

@@ -12,9 +12,9 @@ use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{Launch, ON_TIME, PipelineChange};
 use dagmar_coordinator_core::effect::Reply;
+use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 
@@ -68,7 +68,9 @@ struct Backoff {
 
 impl LauncherThread {
     fn serve(mut self, woken: &Receiver<()>, stopped: &Receiver<()>) {
-        let Ok(events) = self.pipelines.driver.watch(WatchFilter::Lifecycle) else { return };
+        let Ok(events) = self.pipelines.driver.cluster().watch(WatchFilter::Lifecycle) else {
+            return;
+        };
         let mut timeout = Duration::ZERO;
         loop {
             select! {
@@ -97,7 +99,9 @@ impl LauncherThread {
         }
         let now = trusted_time(clock::wall(), roster.and_then(|roster| roster.quorum_time()));
         let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
-        let read = move |state: &State| (state.trigger_work(now, may_be_ahead), state.launches());
+        let read = move |state: NamespaceView<'_>| {
+            (state.trigger_work(now, may_be_ahead), state.launches())
+        };
         let (work, launches) = self.pipelines.driver.monotonic().read(read)?;
         let mut commands = Vec::new();
         for work in work {
@@ -107,7 +111,7 @@ impl LauncherThread {
             }
         }
         let has_planned = !commands.is_empty()
-            && self.pipelines.driver.propose_all(commands)?.contains(&Reply::Done);
+            && self.pipelines.driver.cluster().propose_all(commands)?.contains(&Reply::Done);
         self.last_time = Some(now);
         Ok(self.launch_all(launches, now)? || has_planned)
     }
@@ -125,8 +129,11 @@ impl LauncherThread {
             (launches[0].name.clone(), launches.iter().find_map(launch))
         });
         let has_failures = failures.iter().any(|(_, failure)| failure.is_some());
-        let remaining =
-            if has_failures { self.pipelines.driver.read(State::launches)? } else { Vec::new() };
+        let remaining = if has_failures {
+            self.pipelines.driver.read(|state| state.launches())?
+        } else {
+            Vec::new()
+        };
         let remaining: BTreeMap<&str, &[Launch]> =
             remaining.chunk_by(|a, b| a.name == b.name).map(|it| (&*it[0].name, it)).collect();
         let is_due =

@@ -17,9 +17,9 @@ use dagmar_api::{RunService, new_request_id};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RequestId;
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::{DeployedPipeline, PipelineChange, PipelineRefusal};
 use dagmar_coordinator_core::effect::Reply;
+use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 use launch_errors::LaunchErrors;
@@ -29,10 +29,10 @@ use crate::background::object_poller::ObjectPoller;
 use crate::grpc::blobs::ClusterBlobs;
 use crate::grpc::handlers::malformed_error;
 use crate::live_runs::check_reply;
-use crate::raft::handle::DriverHandle;
+use crate::raft::handle::NamespaceHandle;
 
 pub struct Pipelines {
-    pub driver: DriverHandle,
+    pub driver: NamespaceHandle,
     pub runs: Arc<dyn RunService>,
     pub blobs: ClusterBlobs,
     pub destinations: Arc<Destinations>,
@@ -66,7 +66,7 @@ impl Pipelines {
 
     fn downstream(&self, name: &str) -> Result<Vec<String>, Error> {
         let name = name.to_owned();
-        let read = move |state: &State| {
+        let read = move |state: NamespaceView<'_>| {
             state.deployments().downstream(&name).map(|other| other.to_string()).collect()
         };
         Ok(self.driver.read(read)?)
@@ -74,7 +74,10 @@ impl Pipelines {
 
     /// Returns when the change is durable, with the number of what it has created.
     fn change(&self, name: &str, change: PipelineChange) -> Result<u64, Error> {
-        let reply = self.driver.propose_with_retries(&change.into_command(name))?;
+        let reply = self
+            .driver
+            .cluster()
+            .propose_with_retries(&change.into_command(self.driver.namespace().clone(), name))?;
         // A full channel means that the launcher will wake anyway.
         let _ = self.wake.try_send(());
         match reply {
@@ -84,12 +87,12 @@ impl Pipelines {
     }
 }
 
-fn lookup(driver: &DriverHandle, name: &str) -> Result<Option<Arc<DeployedPipeline>>, Error> {
+fn lookup(driver: &NamespaceHandle, name: &str) -> Result<Option<Arc<DeployedPipeline>>, Error> {
     let name = name.to_owned();
     Ok(driver.read(move |state| state.deployments().get(&name).cloned())?)
 }
 
-fn find(driver: &DriverHandle, name: &str) -> Result<Arc<DeployedPipeline>, Error> {
+fn find(driver: &NamespaceHandle, name: &str) -> Result<Arc<DeployedPipeline>, Error> {
     lookup(driver, name)?.ok_or_else(|| {
         Error::new(Code::NotFound, format!("pipeline {} is not deployed", sanitize(name)))
             .with_help("dagmar pipeline ls")

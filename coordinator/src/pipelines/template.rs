@@ -20,7 +20,7 @@ use dagmar_storage::references::References;
 use dagmar_storage::regular_file;
 
 use crate::grpc::blobs::ClusterBlobs;
-use crate::raft::handle::DriverHandle;
+use crate::raft::handle::NamespaceHandle;
 
 const VERSION: u16 = 1;
 
@@ -98,7 +98,7 @@ fn read(blobs: &ClusterBlobs, blob: Digest) -> Result<Vec<u8>, Error> {
 
 /// Follows what the kept versions of all pipelines refer to.
 pub fn follow_all(
-    driver: &DriverHandle,
+    driver: &NamespaceHandle,
     blobs: &ClusterBlobs,
     references: &mut References<'_>,
 ) -> Result<(), Error> {
@@ -121,7 +121,7 @@ pub fn follow_all(
 
 /// The current version of a run's pipeline, with the run's own arguments and logical time.
 pub fn latest_for(
-    driver: &DriverHandle,
+    driver: &NamespaceHandle,
     blobs: &ClusterBlobs,
     record: &RunRecord,
     deployment: &RunDeployment,

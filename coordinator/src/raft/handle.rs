@@ -9,10 +9,11 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Reply, RunEvent};
-use dagmar_coordinator_core::query::{QueueClock, RunningTrials};
+use dagmar_coordinator_core::query::{NamespaceView, QueueClock, RunningTrials};
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
@@ -42,7 +43,7 @@ pub enum DriverInput {
     Read(StateRead, Consistency),
     Inspect(Inspection),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
-    CopyRuns(Vec<RunId>, Box<dyn FnOnce(State) + Send>),
+    CopyRuns(Namespace, Vec<RunId>, Box<dyn FnOnce(State) + Send>),
     /// The last field dangles once the [`Subscription`] is dropped.
     Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
     /// The write with this token is durable.
@@ -188,6 +189,10 @@ impl DriverHandle {
         &self.access
     }
 
+    pub fn within(&self, namespace: &Namespace) -> NamespaceHandle {
+        NamespaceHandle { driver: self.clone(), namespace: namespace.clone() }
+    }
+
     /// The runs that background threads must skip.
     pub fn quarantine(&self) -> &Quarantine {
         &self.quarantine
@@ -268,14 +273,18 @@ impl DriverHandle {
     }
 
     /// Copies runs (copy-on-write) for slow reads, along with the attempts that have started.
-    pub fn copy_of_runs(&self, runs: Vec<RunId>) -> Result<(State, RunningTrials), DriverStopped> {
+    pub fn copy_of_runs(
+        &self,
+        namespace: &Namespace,
+        runs: Vec<RunId>,
+    ) -> Result<(State, RunningTrials), DriverStopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
         let running_trials =
             self.read_with_running_trials(|_, running_trials| running_trials.clone())?;
         let (sender, copy) = bounded(1);
         // The client may have gone away meanwhile.
         let callback = move |copy: State| drop(sender.send(Box::new(copy)));
-        self.send(DriverInput::CopyRuns(runs, Box::new(callback)))?;
+        self.send(DriverInput::CopyRuns(namespace.clone(), runs, Box::new(callback)))?;
         Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
     }
 
@@ -326,5 +335,47 @@ impl DriverHandle {
 
     pub(crate) fn send(&self, input: DriverInput) -> Result<(), DriverStopped> {
         self.inputs.send(input).map_err(|_| DriverStopped)
+    }
+}
+
+/// A handle to the driver whose reads see one namespace.
+#[derive(Clone)]
+pub struct NamespaceHandle {
+    driver: DriverHandle,
+    namespace: Namespace,
+}
+
+impl NamespaceHandle {
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
+    /// For proposals, and for what all namespaces share.
+    pub fn cluster(&self) -> &DriverHandle {
+        &self.driver
+    }
+
+    /// See [`DriverHandle::monotonic`].
+    pub fn monotonic(&self) -> NamespaceHandle {
+        self.driver.monotonic().within(&self.namespace)
+    }
+
+    /// See [`DriverHandle::read`].
+    pub fn read<T, F>(&self, read: F) -> Result<T, DriverStopped>
+    where
+        T: Send + 'static,
+        F: FnOnce(NamespaceView<'_>) -> T + Send + 'static,
+    {
+        let namespace = self.namespace.clone();
+        self.driver.read(move |state| read(state.within(&namespace)))
+    }
+
+    /// See [`DriverHandle::copy_of_runs`].
+    pub fn copy_of_runs(&self, runs: Vec<RunId>) -> Result<(State, RunningTrials), DriverStopped> {
+        self.driver.copy_of_runs(&self.namespace, runs)
+    }
+
+    pub fn is_quarantined(&self, run: &RunId) -> bool {
+        self.driver.quarantine.contains(&self.namespace, run)
     }
 }

@@ -1,15 +1,18 @@
 //! Disaster recovery: creates a new cluster from a backup, or from a surviving coordinator's log.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, HistoryPosition, LogIndex, RequestId, RunId};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::ApplyOutput;
+use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, PersistRequest, SnapshotMeta, WriteToken};
@@ -26,15 +29,18 @@ use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may have run";
 
+pub type HistoryPositions = BTreeMap<Namespace, HistoryPosition>;
+
 /// Where to find the runs that the old cluster has finished or removed after its backup.
 #[derive(Default)]
 pub struct FinishedRuns {
     pub store: Option<SegmentStore>,
-    /// The position of the backup, if the state has been restored before and no longer has it.
-    pub since: Option<HistoryPosition>,
+    /// The positions of the backup, if the state has been restored before and no longer has them.
+    pub since: HistoryPositions,
 }
 
 struct FinishedRun {
+    namespace: Namespace,
     run: RunId,
     generation: u32,
     status: RunStatus,
@@ -43,10 +49,10 @@ struct FinishedRun {
 /// A summary of the restored state.
 pub struct RestoreSummary {
     pub live_runs: usize,
-    /// The position that the state had before it was restored.
-    pub history_position: HistoryPosition,
+    /// The positions that the state had before it was restored.
+    pub history_positions: HistoryPositions,
     /// Paused runs, each with the steps that may have run and must not run twice.
-    pub paused: Vec<(RunId, Vec<String>)>,
+    pub paused: Vec<(Namespace, RunId, Vec<String>)>,
     /// The last entry of the old log that is known.
     pub last_index: LogIndex,
     /// The time of that entry, if the log has it.
@@ -106,10 +112,12 @@ fn create_log(
     let drained = draining_workers(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
     state.skip_fences_until(clock::wall());
-    let history_position = state.history_position();
+    let names = state.namespaces().names();
+    let history_positions =
+        names.map(|name| (name.clone(), state.within(name).history_position())).collect();
     state.skip_history_until(clock::wall());
-    for FinishedRun { run, generation, status } in finished {
-        state.mark_archived_after_backup(&run, generation, status);
+    for FinishedRun { namespace, run, generation, status } in finished {
+        state.mark_archived_after_backup(&namespace, &run, generation, status);
     }
     let mut commands = Vec::new();
     for hello in drained {
@@ -119,14 +127,24 @@ fn create_log(
     }
     // Workers cannot tell: they forget a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
-    for (run, _) in &paused {
+    for (namespace, run, _) in &paused {
         let request = RequestId(random_u128().map_err(|error| restore_error(&error))?);
-        commands.push(Command::Pause { request, run: run.clone(), by: Some(PAUSED_BY.into()) });
+        commands.push(Command::Pause {
+            namespace: namespace.clone(),
+            request,
+            run: run.clone(),
+            by: Some(PAUSED_BY.into()),
+        });
     }
     let LogPosition { index, term } = apply(&mut state, commands);
     let live = state.runs().filter(|run| run.status() == RunStatus::Running);
-    let restored =
-        RestoreSummary { live_runs: live.count(), history_position, paused, last_index, last_time };
+    let restored = RestoreSummary {
+        live_runs: live.count(),
+        history_positions,
+        paused,
+        last_index,
+        last_time,
+    };
     let membership = Membership { voters: vec![owner.replica], learners: Vec::new() };
     let base = SnapshotMeta { index, term, membership };
     let snapshots = Box::new(LocalSnapshots::new(log_dir, cluster));
@@ -167,10 +185,19 @@ fn draining_workers(state: &State) -> Vec<WorkerHello> {
 }
 
 impl FinishedRuns {
-    /// Reads only the segments that are newer than the backup, however long the history is.
     fn among_runs_of(&self, state: &State) -> Result<Vec<FinishedRun>, Error> {
+        let mut finished = Vec::new();
+        for namespace in state.namespaces().names() {
+            finished.extend(self.in_namespace(state.within(namespace))?);
+        }
+        Ok(finished)
+    }
+
+    /// Reads only the segments that are newer than the backup, however long the history is.
+    fn in_namespace(&self, state: NamespaceView<'_>) -> Result<Vec<FinishedRun>, Error> {
         let Some(store) = &self.store else { return Ok(Vec::new()) };
-        let (since, mut finished) = (self.since.or(Some(state.history_position())), Vec::new());
+        let (store, mut finished) = (store.for_namespace(state.name()), Vec::new());
+        let since = self.since.get(state.name()).copied().or(Some(state.history_position()));
         for segment in store.list()?.iter().filter(|segment| position_of(segment) >= since) {
             let entries = match store.contents(segment) {
                 Err(error) if error.code == Code::Damaged => {
@@ -186,7 +213,12 @@ impl FinishedRuns {
                     EntryKind::Removal(_) => RunStatus::Cancelled,
                     EntryKind::Output(_) | EntryKind::OutputComplete => continue,
                 };
-                finished.push(FinishedRun { run: entry.run, generation: entry.generation, status });
+                finished.push(FinishedRun {
+                    namespace: state.name().clone(),
+                    run: entry.run,
+                    generation: entry.generation,
+                    status,
+                });
             }
         }
         Ok(finished)

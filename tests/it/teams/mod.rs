@@ -1,3 +1,4 @@
 //! Several teams on one cluster.
 
+mod namespaces;
 mod quotas;

@@ -3,6 +3,7 @@
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, RunNo, Term};
 use dagmar_common::lease::{ExitReason, StartTrial, ToWorker, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{AttemptRecord, AttemptStatus};
 use dagmar_common::time::{BootTime, LogTime, Span, WallTime};
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, SubmitRun};
@@ -113,7 +114,7 @@ impl CheckerFixture {
 
     fn archive(&mut self) {
         self.guarantee_checker.check_record(&self.state, RunNo(1), &self.lease_checker);
-        self.apply(vec![Command::Archived { runs: vec![RunNo(1)] }]);
+        self.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![RunNo(1)] }]);
     }
 }
 
@@ -438,7 +439,12 @@ fn a_worker_may_stop_a_cancelled_trial() {
     let mut fixture = CheckerFixture::new();
     fixture.submit();
     let (request, run) = (RequestId(7), RunId::new("run"));
-    fixture.apply(vec![Command::Cancel { request, run, reason: String::new() }]);
+    fixture.apply(vec![Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request,
+        run,
+        reason: String::new(),
+    }]);
     check_stop(fixture, 0);
 }
 

@@ -344,8 +344,9 @@ fn is_retryable(reply: &Reply) -> bool {
 
 /// Reads the status of a run from a state.
 pub fn query_status(state: &State, StatusQuery(run): &StatusQuery) -> ObservedResult {
-    let live_runs = state.find_run(run).map(|view| view.status());
-    let status = live_runs.or_else(|| state.find_summary(run).map(|summary| summary.status));
+    let live_runs = state.within_default().find_run(run).map(|view| view.status());
+    let status = live_runs
+        .or_else(|| state.within_default().find_summary(run).map(|summary| summary.status));
     match status {
         None => ObservedResult::NotFound,
         Some(RunStatus::Running) => ObservedResult::Running,

@@ -11,6 +11,7 @@ use dagmar_common::graph::{
     self, Graph, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
 };
 use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::Submission;
 use dagmar_common::time::{BootTime, Span, WallTime};
@@ -152,18 +153,21 @@ impl DeployedWorkload {
         }
         let size = if faults_stopped { 3 } else { self.random.below(4) as u32 };
         let is_resized = if faults_stopped {
-            state.pools().iter().all(|pool| pool.occupancy.size != Some(size))
+            state.within_default().pools().iter().all(|pool| pool.occupancy.size != Some(size))
         } else {
             self.random.chance(1, 8)
         };
-        commands
-            .extend(is_resized.then(|| Command::SetPool { name: POOL.into(), size: Some(size) }));
+        commands.extend(is_resized.then(|| Command::SetPool {
+            namespace: Namespace::DEFAULT,
+            name: POOL.into(),
+            size: Some(size),
+        }));
         let alerts = state.alerts().pending_after(0).into_iter();
         commands.extend(alerts.map(|alert| Command::AlertDone { number: alert.number }));
-        for work in state.trigger_work(clock, true) {
+        for work in state.within_default().trigger_work(clock, true) {
             commands.extend(work.commands(clock).expect("UTC exists"));
         }
-        for launch in state.launches() {
+        for launch in state.within_default().launches() {
             commands.push(self.submit(&launch, clock));
         }
         let has_proposals = !commands.is_empty() || !self.in_flight.is_empty();
@@ -185,7 +189,7 @@ impl DeployedWorkload {
 
     /// Deploys the pipelines that are missing, and then creates the first backfills.
     fn set_up(&mut self, state: &State, clock: WallTime) -> Vec<Command> {
-        let all = state.deployments();
+        let all = state.within_default().deployments();
         let missing: Vec<_> =
             self.graphs.keys().copied().filter(|name| all.get(name).is_none()).collect();
         if !missing.is_empty() {
@@ -194,7 +198,9 @@ impl DeployedWorkload {
         let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
         (BACKFILLED.into_iter().zip(requests))
             .filter(|(name, _)| all.get(name).is_some_and(|it| it.backfills.is_empty()))
-            .map(|(name, request)| backfill(request, FIRST_DAY, 3).into_command(name))
+            .map(|(name, request)| {
+                backfill(request, FIRST_DAY, 3).into_command(Namespace::DEFAULT, name)
+            })
             .collect()
     }
 
@@ -212,12 +218,15 @@ impl DeployedWorkload {
             // In the past, so that even a short simulation has several scheduled times.
             next_time: schedule.and_then(|it| it.next_time(clock.minus(Span::from_secs(300)))),
         };
-        PipelineChange::Activate(activation).into_command(name)
+        PipelineChange::Activate(activation).into_command(Namespace::DEFAULT, name)
     }
 
     fn draw_user_command(&mut self, state: &State, clock: WallTime) -> Option<Command> {
-        let (name, pipeline) =
-            state.deployments().iter().nth(self.random.below(self.graphs.len()))?;
+        let (name, pipeline) = state
+            .within_default()
+            .deployments()
+            .iter()
+            .nth(self.random.below(self.graphs.len()))?;
         let day = FIRST_DAY + self.random.below(30) as i32;
         let is_backfilled = BACKFILLED.contains(&&**name);
         let change = match self.random.below(8) {
@@ -226,7 +235,12 @@ impl DeployedWorkload {
             2 => {
                 let runs: Vec<_> = pipeline.active_runs().chain(pipeline.queued_runs()).collect();
                 let run = (*runs.get(self.random.below(runs.len()))?).clone();
-                return Some(Command::Cancel { request: self.request(), run, reason: "no".into() });
+                return Some(Command::Cancel {
+                    namespace: Namespace::DEFAULT,
+                    request: self.request(),
+                    run,
+                    reason: "no".into(),
+                });
             }
             3 | 4 if is_backfilled => backfill(self.request(), day, self.random.pick(&[1, 3])),
             5 => {
@@ -250,7 +264,7 @@ impl DeployedWorkload {
             }
             _ => return None,
         };
-        Some(change.into_command(name.clone()))
+        Some(change.into_command(Namespace::DEFAULT, name.clone()))
     }
 
     fn submit(&mut self, launch: &Launch, clock: WallTime) -> Command {
@@ -299,12 +313,13 @@ fn backfill(request: RequestId, first_day: i32, max_runs: u32) -> PipelineChange
 
 fn resume_all(state: &State) -> Vec<Command> {
     let mut commands = Vec::new();
-    for (name, pipeline) in state.deployments().iter() {
+    for (name, pipeline) in state.within_default().deployments().iter() {
         let paused = pipeline.backfills.values().filter(|it| it.state == BackfillState::Paused);
         let changes = paused
             .map(|it| PipelineChange::UpdateBackfill { id: it.id, state: BackfillState::Running })
             .chain(pipeline.paused_by.as_ref().map(|_| PipelineChange::Pause { by: None }));
-        commands.extend(changes.map(|change| change.into_command(name.clone())));
+        commands
+            .extend(changes.map(|change| change.into_command(Namespace::DEFAULT, name.clone())));
     }
     commands
 }

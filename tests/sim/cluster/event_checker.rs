@@ -123,7 +123,7 @@ impl EventChecker {
     pub fn on_applied(&mut self, batch: &CommandBatch, replies: &[Reply], effects: &[Effect]) {
         for (command, reply) in batch.commands.iter().zip(replies) {
             match (command, reply) {
-                (Command::Pipeline { name, change }, _) => self.on_change(name, change, reply),
+                (Command::Pipeline { name, change, .. }, _) => self.on_change(name, change, reply),
                 (Command::Submit(submit), Reply::Submitted { run, number }) => {
                     let context = RunContext::from_bytes(&submit.context).expect("it was accepted");
                     self.on_submitted((run, *number), &context, batch.wall);

@@ -72,7 +72,7 @@ impl GuaranteeChecker {
     pub fn finish(&mut self, state: &State) {
         for (run, accepted) in &self.runs {
             assert!(accepted.record.is_some(), "run {run} was accepted and has no record");
-            let summary = state.find_summary(run);
+            let summary = state.within_default().find_summary(run);
             let number = summary.map(|summary| summary.number);
             assert_eq!(number, Some(accepted.number), "run {run} has left no summary");
         }

@@ -2,6 +2,7 @@
 //! crash.
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::ConditionEvaluator;
@@ -517,7 +518,10 @@ impl ReplicaProcess {
                 continue;
             }
             env.guarantee_checker.check_record(self.member.state(), run, &env.lease_checker);
-            self.member.propose(Command::Archived { runs: vec![run] }, None);
+            self.member.propose(
+                Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] },
+                None,
+            );
         }
     }
 

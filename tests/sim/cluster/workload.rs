@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::PathComponent;
 use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{self, NodeStatus, RunLogEntry};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::command::{self, Command, Payload, RetryStep, SubmitRun};
@@ -22,12 +23,18 @@ pub struct Request {
 
 impl Request {
     pub fn cancel(id: RequestId, run: RunId) -> Self {
-        let command = Command::Cancel { request: id, run, reason: "enough".to_owned() };
+        let command = Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request: id,
+            run,
+            reason: "enough".to_owned(),
+        };
         Request { id, command, chunks: Vec::new() }
     }
 
     pub fn retry(id: RequestId, run: RunId, path: String) -> Self {
-        let command = Command::RetryStep(RetryStep { request: id, run, path });
+        let command =
+            Command::RetryStep(RetryStep { namespace: Namespace::DEFAULT, request: id, run, path });
         Request { id, command, chunks: Vec::new() }
     }
 
@@ -106,7 +113,7 @@ fn stage_commands(bytes: &[u8], chunk_count: usize) -> Vec<Command> {
     let stage = |(chunk, index): (&[u8], u64)| {
         let (offset, bytes) = (index * length as u64, chunk.to_vec());
         let part = command::StagedPart::Graph;
-        Command::Stage { part, digest, offset, total, bytes }
+        Command::Stage { namespace: Namespace::DEFAULT, part, digest, offset, total, bytes }
     };
     chunks.map(stage).collect()
 }

@@ -3,6 +3,7 @@
 use dagmar_common::alert::{Alert, AlertPartition, AlertSubject, StepFailures};
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::AlertEvent;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::RunSummary;
 use dagmar_common::record::display::{format_count, format_span_short, run_status_label};
@@ -60,6 +61,7 @@ impl RunSink for Notifier {
         let alert = Alert {
             id: format!("{}-{}", summary.run_id, summary.generation),
             time: summary.ended_at.unwrap_or_default(),
+            namespace: Namespace::DEFAULT,
             pipeline: run.pipeline.to_owned(),
             version: None,
             partition: partition.map(|it| AlertPartition::Key(it.key.clone())),
@@ -92,15 +94,25 @@ impl RunSink for Notifier {
 }
 
 /// The message of an event that is not an alert of a pipeline.
-pub fn event_message(event: &str, text: &str) -> Json {
-    json!({ "event": event, "text": text })
+pub fn event_message(namespace: &Namespace, event: &str, text: &str) -> Json {
+    in_namespace(json!({ "event": event, "text": text }), namespace)
+}
+
+fn in_namespace(mut message: Json, namespace: &Namespace) -> Json {
+    if !namespace.is_default() {
+        message["namespace"] = json!(namespace.as_str());
+    }
+    message
 }
 
 /// The JSON of an alert. `rule` is the event of the rule under `notify` that asked for it.
 pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
     let (kind, name) =
         alert.run().map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
-    let route = format!("#/{kind}/{}", utf8_percent_encode(name, ROUTE_SEGMENT));
+    let namespace = &alert.namespace;
+    let query =
+        if namespace.is_default() { String::new() } else { format!("?namespace={namespace}") };
+    let route = format!("{query}#/{kind}/{}", utf8_percent_encode(name, ROUTE_SEGMENT));
     let mut message = json!({
         "id": alert.id,
         "text": alert_text(alert, rule),
@@ -142,7 +154,7 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
         }
     };
     message["event"] = json!(rule.map_or(event, AlertEvent::as_str));
-    message
+    in_namespace(message, namespace)
 }
 
 /// An alert in one line.
@@ -164,7 +176,10 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
             }
         }
         AlertSubject::Approval { run, step, question } => {
-            let step = shell_quote(&format!("{run}/{}", format_step_path(step)));
+            let mut step = shell_quote(&format!("{run}/{}", format_step_path(step)));
+            if !alert.namespace.is_default() {
+                step += &format!(" --namespace {}", alert.namespace);
+            }
             match question.as_str() {
                 "" => format!("{run} is waiting for approval: dagmar approve {step}"),
                 _ => format!("{run} is waiting for approval: {question} (dagmar approve {step})"),
@@ -202,6 +217,7 @@ fn slack_message(message: &Json) -> Json {
     let mut lines = vec![format!("*{}*", field("text").unwrap_or_default())];
     lines.extend(field("error").map(|error| format!("```{error}```")));
     let details = [
+        field("namespace").map(|name| format!("namespace {name}")),
         field("pipeline").filter(|name| !name.is_empty()).map(|name| format!("pipeline {name}")),
         message["version"].as_u64().map(|version| format!("version {version}")),
         field("partition").map(|key| format!("partition {key}")),
@@ -229,6 +245,7 @@ mod tests {
     fn a_slack_message_escapes_untrusted_text_and_links_to_the_run() {
         let (run, question) = (RunId::new("r"), "<!channel> & ```".to_owned());
         let alert = Alert {
+            namespace: Namespace::DEFAULT,
             id: "1".into(),
             time: WallTime(0),
             pipeline: "nightly".into(),

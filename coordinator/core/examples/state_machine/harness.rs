@@ -8,6 +8,7 @@ use dagmar_common::ids::{
 };
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::command::{
@@ -77,7 +78,14 @@ impl Bench {
         for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
             let offset = (number * STAGE_CHUNK_BYTES) as u64;
             let (total, bytes) = (bytes.len() as u64, chunk.to_vec());
-            self.apply(vec![Command::Stage { part, digest, offset, total, bytes }]);
+            self.apply(vec![Command::Stage {
+                namespace: Namespace::DEFAULT,
+                part,
+                digest,
+                offset,
+                total,
+                bytes,
+            }]);
         }
         while self.state.has_agenda() {
             self.apply(vec![Command::Continue]);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::context::{RunContext, TriggerKind};
 use dagmar_common::ids::{ClusterId, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::RunStatus;
 
@@ -22,49 +23,60 @@ impl State {
     /// Refuses a submission with a ticket unless that due run may start now.
     pub(super) fn check_ticket(
         &mut self,
+        namespace: &Namespace,
         submit: &SubmitRun,
         context: &RunContext,
     ) -> Result<(), Refusal> {
         let Some(deployment) = &context.deployment else { return Ok(()) };
         let Some(ticket) = deployment.ticket else { return Ok(()) };
-        let pipeline = self.deployments.get(&deployment.pipeline);
+        let pipeline = self.deployments[namespace].get(&deployment.pipeline);
         let is_due = pipeline.is_some_and(|pipeline| {
             pipeline.current == deployment.version
                 && pipeline.startable().any(|due| due.ticket == ticket)
         });
-        if is_due && !self.drop_if_fulfilled(submit, context, ticket) {
+        if is_due && !self.drop_if_fulfilled(namespace, submit, context, ticket) {
             return Ok(());
         }
         Err(Refusal::Pipeline(PipelineRefusal::NotDue))
     }
 
     /// Refuses a new run whose idempotency key has started another one.
-    pub(super) fn check_idempotency_key(&self, context: &RunContext) -> Result<(), Refusal> {
+    pub(super) fn check_idempotency_key(
+        &self,
+        namespace: &Namespace,
+        context: &RunContext,
+    ) -> Result<(), Refusal> {
         let earlier = context.deployment.as_ref().and_then(|deployment| {
             let key = deployment.idempotency_key.as_ref()?;
-            self.deployments.get(&deployment.pipeline)?.run_with_key(key)
+            self.deployments[namespace].get(&deployment.pipeline)?.run_with_key(key)
         });
         earlier.map_or(Ok(()), |run| Err(Refusal::RunIdTaken { run: run.clone() }))
     }
 
     /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
     /// ended after the backup from which this state was restored.
-    fn drop_if_fulfilled(&mut self, submit: &SubmitRun, context: &RunContext, ticket: u64) -> bool {
+    fn drop_if_fulfilled(
+        &mut self,
+        namespace: &Namespace,
+        submit: &SubmitRun,
+        context: &RunContext,
+        ticket: u64,
+    ) -> bool {
         let Some(deployment) = &context.deployment else { return false };
         let id = &submit.run;
-        let (status, submitted) = match (self.runs.by_id.get(id), submit.history.run) {
+        let (status, submitted) = match (self.runs.by_id[namespace].get(id), submit.history.run) {
             (None, None) => return false,
             (None, Some(archived)) => archived,
             (Some(RunLocation::Live(slot)), _) => {
                 (RunStatus::Running, self.runs.get(*slot).submitted)
             }
             (Some(RunLocation::Archived(row)), _) => {
-                let summary = self.runs.archived.summary(*row);
+                let summary = self.runs.archived[namespace].summary(*row);
                 (summary.status, summary.submitted)
             }
         };
         let is_restored = self.cluster != ClusterId::default();
-        let dropped = self.deployments.change(&deployment.pipeline, |pipeline, _| {
+        let dropped = self.deployments[namespace].change(&deployment.pipeline, |pipeline, _| {
             match context.partition.as_ref().map(|partition| PartitionNo(partition.number)) {
                 None if deployment.trigger() == TriggerKind::Schedule => {}
                 Some(number)
@@ -95,7 +107,7 @@ impl State {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
         let is_queued = context.deployment.as_ref().and_then(|deployment| {
-            self.deployments.change(&deployment.pipeline, |pipeline, _| {
+            self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
                 let due = deployment.ticket.and_then(|ticket| pipeline.take_due(ticket));
                 if let Some(key) =
                     deployment.idempotency_key.as_ref().filter(|_| run.generation == 0)
@@ -146,8 +158,11 @@ impl State {
     /// Admits runs and advances backfills in the pipelines that have changed.
     pub(super) fn settle_pipelines(&mut self, entry: EntryContext) {
         let kept = self.ruleset.pipeline_history as usize;
-        for name in std::mem::take(&mut self.deployments.rows.unsettled) {
-            let admitted = self.deployments.change(&name, |pipeline, last_ticket| {
+        let unsettled = self.deployments.iter().flat_map(|(namespace, all)| {
+            all.rows.unsettled.iter().map(|name| (namespace.clone(), name.clone()))
+        });
+        for (namespace, name) in Vec::from_iter(unsettled) {
+            let admitted = self.deployments[&namespace].change(&name, |pipeline, last_ticket| {
                 pipeline.advance_backfills(last_ticket, kept);
                 pipeline.admit_queued()
             });
@@ -156,10 +171,11 @@ impl State {
                     self.admit_within_quota(slot, entry);
                 }
             }
-            let blocking = self.deployments.get(&name).map(|it| self.runs_blocking_children(it));
+            let blocking =
+                self.deployments[&namespace].get(&name).map(|it| self.runs_blocking_children(it));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
-        self.deployments.rows.unsettled.clear();
+        self.deployments.values_mut().for_each(|all| all.rows.unsettled.clear());
     }
 
     /// Handles the runs that have ended in this entry.
@@ -183,7 +199,7 @@ impl State {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
         let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else { return };
-        let released = self.deployments.change(name, |pipeline, _| {
+        let released = self.deployments[&run.namespace].change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
             if let Some(ended) = run.ended.filter(|_| !admitted.is_mocked) {
@@ -198,9 +214,10 @@ impl State {
         }
         let first_start = context.first_submit_time.filter(|_| run.generation > 0);
         let time = context.scheduled_time.or(first_start).unwrap_or(run.submitted);
-        let downstream: Vec<Arc<str>> = self.deployments.downstream(name).cloned().collect();
+        let downstream: Vec<Arc<str>> =
+            self.deployments[&run.namespace].downstream(name).cloned().collect();
         for downstream in downstream {
-            self.deployments.change(&downstream, |pipeline, last_ticket| {
+            self.deployments[&run.namespace].change(&downstream, |pipeline, last_ticket| {
                 let (upstream, run) = (name.clone(), run.id.clone());
                 if pipeline.settings.partition.is_some() && context.partition.is_none() {
                     *last_ticket += 1;
@@ -211,6 +228,7 @@ impl State {
                     // A partition starts once, so it waits for the run that has all of its data.
                     let partition = admitted.partition.filter(|_| !is_early);
                     pipeline.on_event(event, partition, last_ticket);
+                    pipeline.limit_due_successes(self.ruleset.due_successes as usize);
                 }
             });
         }

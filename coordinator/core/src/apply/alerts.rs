@@ -10,6 +10,7 @@ use dagmar_common::alert::{
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
 use dagmar_common::ids::RunNo;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
@@ -39,8 +40,8 @@ impl State {
         for _ in 0..self.ruleset.turn_units {
             match self.alerts.pop_late(entry.wall) {
                 Some((_, Watched::Run(run))) => self.alert_late_run(entry, run),
-                Some((deadline, Watched::Scheduled { pipeline, time })) => {
-                    self.alert_not_started(entry, &pipeline, (time, deadline));
+                Some((deadline, Watched::Scheduled { namespace, pipeline, time })) => {
+                    self.alert_not_started(entry, &namespace, &pipeline, (time, deadline));
                 }
                 None => return,
             }
@@ -48,17 +49,34 @@ impl State {
     }
 
     /// Reports the missed times of a tick, and watches the deadlines of the others.
-    pub(super) fn alert_tick(&mut self, entry: EntryContext, name: &str, tick: &ScheduleTick) {
-        let Some(pipeline) = self.deployments.get(name).cloned() else { return };
+    pub(super) fn alert_tick(
+        &mut self,
+        entry: EntryContext,
+        namespace: &Namespace,
+        name: &str,
+        tick: &ScheduleTick,
+    ) {
+        let Some(pipeline) = self.deployments[namespace].get(name).cloned() else { return };
         if let Some(missed) = tick.missed {
             let subject = AlertSubject::Missed { first: missed.first, count: missed.count };
-            self.raise_for_pipeline(entry, (name, &pipeline), None, AlertEvent::Missed, subject);
+            self.raise_for_pipeline(
+                entry,
+                namespace,
+                (name, &pipeline),
+                None,
+                AlertEvent::Missed,
+                subject,
+            );
         }
         let Some(limit) = pipeline.settings.deadline else { return };
         for (time, _) in &tick.times {
             // A deadline that passed during a pause is not reported afterwards.
             if time.plus(limit) > pipeline.resumed_at {
-                let watched = Watched::Scheduled { pipeline: name.to_owned(), time: *time };
+                let watched = Watched::Scheduled {
+                    namespace: namespace.clone(),
+                    pipeline: name.to_owned(),
+                    time: *time,
+                };
                 self.alerts.watch(watched, time.plus(limit));
             }
         }
@@ -72,8 +90,8 @@ impl State {
         // A due run takes over the watch on its scheduled time, unless that has ended already.
         let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
             (Some(deployment), Some(time)) => {
-                let pipeline = deployment.pipeline.clone();
-                !self.alerts.unwatch(&Watched::Scheduled { pipeline, time })
+                let (namespace, pipeline) = (run.namespace.clone(), deployment.pipeline.clone());
+                !self.alerts.unwatch(&Watched::Scheduled { namespace, pipeline, time })
             }
             _ => false,
         };
@@ -118,12 +136,14 @@ impl State {
         };
         let key = context.partition.as_ref().map_or("", |partition| &partition.key);
         let (is_backfill, capacity) = (deployment.backfill.is_some(), self.ruleset.pending_alerts);
-        let recovered = self.deployments.change(&deployment.pipeline, |pipeline, _| {
-            if run.status == RunStatus::Failed {
-                pipeline.failures.record_failure(key, is_backfill, capacity);
-            }
-            run.status == RunStatus::Succeeded && pipeline.failures.record_success(key, is_backfill)
-        });
+        let recovered =
+            self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
+                if run.status == RunStatus::Failed {
+                    pipeline.failures.record_failure(key, is_backfill, capacity);
+                }
+                run.status == RunStatus::Succeeded
+                    && pipeline.failures.record_success(key, is_backfill)
+            });
         recovered.unwrap_or(false)
     }
 
@@ -152,16 +172,27 @@ impl State {
     fn alert_not_started(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         name: &str,
         (scheduled, deadline): (WallTime, WallTime),
     ) {
         let is_watched =
             |it: &Arc<DeployedPipeline>| it.paused_by.is_none() && it.settings.deadline.is_some();
-        let Some(pipeline) = self.deployments.get(name).cloned().filter(is_watched) else { return };
+        let Some(pipeline) = self.deployments[namespace].get(name).cloned().filter(is_watched)
+        else {
+            return;
+        };
         let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else { return };
         let deadline = deadline.since(scheduled);
         let subject = AlertSubject::NotStarted { scheduled, deadline, waits_for };
-        self.raise_for_pipeline(entry, (name, &pipeline), partition, AlertEvent::Late, subject);
+        self.raise_for_pipeline(
+            entry,
+            namespace,
+            (name, &pipeline),
+            partition,
+            AlertEvent::Late,
+            subject,
+        );
     }
 
     fn raise_for_run(
@@ -177,6 +208,7 @@ impl State {
         let alert = Alert {
             id: self.next_alert_id(entry),
             time: entry.wall,
+            namespace: run.namespace.clone(),
             pipeline: truncated(deployment.map_or(run.pipeline_name(), |it| &it.pipeline)),
             version: deployment.map(|it| it.version),
             partition: context.partition.as_ref().map(|it| AlertPartition::Key(truncated(&it.key))),
@@ -188,6 +220,7 @@ impl State {
     fn raise_for_pipeline(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         (name, pipeline): (&str, &DeployedPipeline),
         partition: Option<PartitionNo>,
         event: AlertEvent,
@@ -199,6 +232,7 @@ impl State {
         let alert = Alert {
             id: self.next_alert_id(entry),
             time: entry.wall,
+            namespace: namespace.clone(),
             pipeline: name.to_owned(),
             version: Some(pipeline.current),
             partition: partition
@@ -244,15 +278,13 @@ impl RunRow {
 
     fn recipients(&self, events: &[AlertEvent], includes_operator: bool) -> Recipients {
         let context = &self.context.fields;
-        if context.reproduction.is_some() {
-            return Recipients::new();
-        }
         let settings = self.alert_settings();
         let mut recipients = settings.map(|it| named_recipients(it, events)).unwrap_or_default();
+        // Also for a reproduction: any submitter can declare a run to be one.
         if includes_operator {
             recipients.insert(Recipient::Operator, None);
         }
-        if context.notifies_of(self.status) {
+        if context.notifies_of(self.status) && context.reproduction.is_none() {
             let notifier = RunContext { notifier: context.notifier.clone(), ..Default::default() };
             recipients.insert(Recipient::Configured(notifier.to_bytes()[..].into()), None);
         }

@@ -2,6 +2,7 @@
 
 use dagmar_common::context::{ParentRun, RunContext};
 use dagmar_common::ids::RunNo;
+use dagmar_common::namespace::Namespace;
 
 use crate::deployment::PipelineRefusal;
 use crate::effect::{ApplyOutput, Effect, Refusal};
@@ -18,13 +19,16 @@ impl State {
     /// if the step has ended or has its child already.
     pub(super) fn find_parent(
         &self,
+        namespace: &Namespace,
         context: &RunContext,
         generation: u32,
     ) -> Result<Option<(u32, u32)>, Refusal> {
         let Some(parent) = link(context, generation) else { return Ok(None) };
         let slot = self.runs.slot(RunNo(parent.run_number)).filter(|slot| {
             let run = self.runs.get(*slot);
-            run.needs_child(parent.row) && run.nodes.get(parent.row).at == parent.ticket
+            run.namespace == *namespace
+                && run.needs_child(parent.row)
+                && run.nodes.get(parent.row).at == parent.ticket
         });
         let slot = slot.ok_or(Refusal::Pipeline(PipelineRefusal::NotDue))?;
         Ok(Some((slot, parent.row)))
@@ -73,9 +77,14 @@ impl State {
             }
             waiting.extend((!run.waits.is_empty()).then_some(slot));
             for (row, wait) in &run.waits {
-                let location = wait.child.as_ref().and_then(|(_, id)| self.runs.by_id.get(id));
+                let location =
+                    wait.child.as_ref().and_then(|(_, id)| self.runs.by_id[&run.namespace].get(id));
                 if let Some(RunLocation::Archived(index)) = location {
-                    ended.push((slot, *row, self.runs.archived.summary(*index).status));
+                    ended.push((
+                        slot,
+                        *row,
+                        self.runs.archived[&run.namespace].summary(*index).status,
+                    ));
                 }
             }
         }

@@ -3,6 +3,7 @@
 
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
 
 use crate::command::{NodeDecision, Payload, StagedPart};
@@ -21,16 +22,19 @@ impl State {
         decision: NodeDecision,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let slot = self.runs.slot(run).filter(|slot| {
+        let slot = self.runs.slot(run);
+        let namespace = slot.map(|slot| self.runs.get(slot).namespace.clone());
+        let slot = slot.filter(|slot| {
             let run = self.runs.get(*slot);
             run.deciding.contains(&row) && run.nodes.get(row).at == ticket
         });
-        let Some(slot) = slot else {
+        let Some((slot, namespace)) = slot.zip(namespace.as_ref()) else {
             if let NodeDecision::Section(Payload::Staged(digest))
             | NodeDecision::Items(Payload::Staged(digest)) = &decision
+                && let Some(namespace) = &namespace
             {
                 // It would take up the space for submissions until it expires.
-                self.staging.payloads.remove(digest);
+                self.staging[namespace].payloads.remove(digest);
             }
             return match decision {
                 // A user must be able to tell this from a reply that a change of leader has lost.
@@ -40,14 +44,14 @@ impl State {
         };
         // Another run may have taken a staged payload. With `True`, the node then asks again.
         let result = match decision {
-            NodeDecision::Items(payload) => match self.take_payload(payload) {
+            NodeDecision::Items(payload) => match self.take_payload(namespace, payload) {
                 Ok(text) => self.add_items(slot, row, text),
                 Err(_) => Ok(NodeDecision::True),
             },
-            NodeDecision::Section(payload) if self.staging.is_validating(&payload) => {
+            NodeDecision::Section(payload) if self.staging[namespace].is_validating(&payload) => {
                 return Reply::RetryLater;
             }
-            NodeDecision::Section(payload) => match self.take_section(payload) {
+            NodeDecision::Section(payload) => match self.take_section(namespace, payload) {
                 Some(section) => section.and_then(|it| self.add_section(entry, slot, row, it)),
                 None => Ok(NodeDecision::True),
             },
@@ -69,17 +73,23 @@ impl State {
 
     /// The section in a payload, or why it is invalid; None if it is not staged. Like a submitted
     /// graph, a staged one was verified in turns.
-    fn take_section(&mut self, payload: Payload) -> Option<Result<GeneratedSection, String>> {
+    fn take_section(
+        &mut self,
+        namespace: &Namespace,
+        payload: Payload,
+    ) -> Option<Result<GeneratedSection, String>> {
         let digest = payload.digest();
         let (graph, bytes) = match payload {
             Payload::Inline(bytes) => {
                 let graph = graph::decode_at_level(self.ruleset.level, &bytes);
                 (graph.map_err(|error| error.to_string()), bytes.len() as u64)
             }
-            Payload::Staged(_) if !self.staging.is_ready(digest, StagedPart::Graph) => return None,
+            Payload::Staged(_) if !self.staging[namespace].is_ready(digest, StagedPart::Graph) => {
+                return None;
+            }
             Payload::Staged(_) => {
-                let bytes = self.staging.payloads.get(&digest)?.total;
-                (self.staging.take_graph(digest)?, bytes)
+                let bytes = self.staging[namespace].payloads.get(&digest)?.total;
+                (self.staging[namespace].take_graph(digest)?, bytes)
             }
         };
         Some(graph.map(|graph| GeneratedSection { graph, digest, bytes }))

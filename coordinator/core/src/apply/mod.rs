@@ -16,8 +16,11 @@ mod submit;
 mod worker_loss;
 mod workers;
 
+use dagmar_common::namespace::Namespace;
+
 use crate::command::{Command, CommandBatch, LogPosition};
 use crate::effect::{ApplyOutput, Refusal, Reply};
+use crate::namespaces::NamespaceRefusal;
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
 use crate::state::node::NONE;
@@ -46,8 +49,8 @@ impl State {
         self.time = self.time.max(batch.at);
         let entry = EntryContext { index: position.index, now: self.time, wall: batch.wall };
         let (ttl, kept) = (self.ruleset.request_dedup_ttl, self.ruleset.request_dedup_count);
-        self.requests.expire(self.time, ttl, kept);
-        self.staging.expire(self.time, self.ruleset.request_dedup_ttl);
+        self.requests.values_mut().for_each(|requests| requests.expire(entry.now, ttl, kept));
+        self.staging.values_mut().for_each(|staging| staging.expire(entry.now, ttl));
         self.runs.drop_archived();
         // 3. Apply the commands in order.
         let mut units = 0;
@@ -78,28 +81,35 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         *units += 1;
+        if let Some(Err(refusal)) = command.namespace().map(|it| self.require_namespace(it)) {
+            return Reply::Refused(refusal);
+        }
         match command {
             Command::LeaderUp(ruleset) => self.on_leader_up(entry, *ruleset, out),
             Command::Continue | Command::TestOnly => Reply::Done,
-            Command::Stage { part, digest, offset, total, bytes } => {
-                self.on_stage((digest, part), (offset, total), bytes)
+            Command::Stage { namespace, part, digest, offset, total, bytes } => {
+                self.on_stage(&namespace, (digest, part), (offset, total), bytes)
             }
             Command::Submit(submit) => self.on_submit(entry, submit, out),
             Command::Import(import) => self.on_import(entry, *import, out),
-            Command::Cancel { request, run, reason } => {
-                self.on_cancel(entry, request, &run, &reason)
+            Command::Cancel { namespace, request, run, reason } => {
+                self.on_cancel(entry, &namespace, request, &run, &reason)
             }
-            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by, out),
+            Command::Pause { namespace, request, run, by } => {
+                self.on_pause(entry, &namespace, request, &run, by, out)
+            }
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
             Command::Hello(hello) => {
                 self.scheduler.pools.are_external |= hello.enforces_pools;
                 self.on_hello(entry, hello, out)
             }
-            Command::SetPool { name, size: None } if !self.scheduler.has_pool(&name) => {
+            Command::SetPool { namespace, name, size: None }
+                if !self.scheduler.has_pool(&namespace, &name) =>
+            {
                 Reply::Refused(Refusal::NoSuchPool { name })
             }
-            Command::SetPool { name, size } => {
-                self.scheduler.set_pool(name, size);
+            Command::SetPool { namespace, name, size } => {
+                self.scheduler.set_pool(&namespace, name, size);
                 Reply::Done
             }
             Command::WorkerReady { worker, incarnation, session, reacquire } => {
@@ -121,20 +131,30 @@ impl State {
                 *units += returned.len() as u32;
                 self.on_returned(entry, (worker, incarnation), returned, out)
             }
-            Command::Archived { runs } => self.on_archived(&runs),
+            Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
             Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),
             Command::Restored { cluster } => self.on_restored(entry, cluster, units, out),
             Command::Decided { run, node, ticket, decision } => {
                 self.on_decided(entry, run, (node, ticket), decision, out)
             }
-            Command::Pipeline { name, change } => self.on_pipeline_change(entry, &name, *change),
+            Command::Pipeline { namespace, name, change } => {
+                self.on_pipeline_change(entry, &namespace, &name, *change)
+            }
             Command::Member(change) => self.on_member_change(entry, *change),
             Command::AlertDone { number } => {
                 self.alerts.remove(number);
                 Reply::Done
             }
         }
+    }
+
+    fn require_namespace(&self, namespace: &Namespace) -> Result<(), Refusal> {
+        let settings = self.namespaces.get(namespace);
+        settings.map(drop).ok_or_else(|| Refusal::Namespace {
+            namespace: namespace.clone(),
+            reason: NamespaceRefusal::NotFound,
+        })
     }
 
     /// Borrows one run together with everything that its rules may change.

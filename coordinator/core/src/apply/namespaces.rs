@@ -27,9 +27,17 @@ impl State {
         if namespace.is_default() {
             return Err(NamespaceRefusal::IsDefault);
         }
-        if self.runs.live().any(|(_, run)| run.namespace == *namespace) {
+        let contents = self.within(namespace);
+        if contents.runs().next().is_some() || contents.deployments().iter().next().is_some() {
             return Err(NamespaceRefusal::NotEmpty);
         }
+        self.runs.archived.remove(namespace);
+        self.runs.by_id.remove(namespace);
+        self.requests.remove(namespace);
+        self.staging.remove(namespace);
+        self.deployments.remove(namespace);
+        self.scheduler.pools.sizes.remove(namespace);
+        self.scheduler.pools.usage.remove(namespace);
         self.namespaces.remove(namespace)
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::Digest;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
 use crate::deployment::{
@@ -19,16 +20,19 @@ impl State {
     pub(super) fn on_pipeline_change(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         name: &Arc<str>,
         change: PipelineChange,
     ) -> Reply {
         let request = change.request();
         let apply = |state: &mut State| {
-            let reply = state.change_pipeline(entry, name, change);
+            let reply = state.change_pipeline(entry, namespace, name, change);
             reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
         };
         match request {
-            Some(request) => self.deduplicated(entry, request, Digest::of(name.as_bytes()), apply),
+            Some(request) => {
+                self.deduplicated(entry, namespace, request, Digest::of(name.as_bytes()), apply)
+            }
             None => apply(self),
         }
     }
@@ -36,35 +40,39 @@ impl State {
     fn change_pipeline(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         name: &Arc<str>,
         change: PipelineChange,
     ) -> Result<Reply, PipelineRefusal> {
         let changed = match change {
-            PipelineChange::Activate(activation) => return self.activate(entry, name, activation),
+            PipelineChange::Activate(activation) => {
+                return self.activate(entry, namespace, name, activation);
+            }
             PipelineChange::CreateBackfill { plan, .. } => {
-                return self.create_backfill(entry, name, plan);
+                return self.create_backfill(entry, namespace, name, plan);
             }
             PipelineChange::UpdateBackfill { id, state } => {
-                return self.update_backfill(name, id, state);
+                return self.update_backfill(namespace, name, id, state);
             }
-            PipelineChange::Tick(tick) => return Ok(self.on_tick(entry, name, tick)),
+            PipelineChange::Tick(tick) => return Ok(self.on_tick(entry, namespace, name, tick)),
             PipelineChange::Objects(batch) => {
-                let is_applied = self
-                    .deployments
+                let is_applied = self.deployments[namespace]
                     .change(name, |pipeline, last_ticket| pipeline.on_objects(batch, last_ticket));
                 return Ok(if is_applied == Some(true) { Reply::Done } else { Reply::Dropped });
             }
-            PipelineChange::Remove => self.deployments.remove(name).map(|pipeline| {
+            PipelineChange::Remove => self.deployments[namespace].remove(name).map(|pipeline| {
                 pipeline.queued.keys().for_each(|run| self.cancel_number(*run, "pipeline removed"));
             }),
-            PipelineChange::Pause { by } => self.deployments.change(name, |pipeline, _| {
-                if by.is_none() && pipeline.paused_by.is_some() {
-                    pipeline.resumed_at = entry.wall;
-                }
-                pipeline.paused_by = by;
-            }),
+            PipelineChange::Pause { by } => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    if by.is_none() && pipeline.paused_by.is_some() {
+                        pipeline.resumed_at = entry.wall;
+                    }
+                    pipeline.paused_by = by;
+                })
+            }
             PipelineChange::Assign { success, partition } => {
-                self.deployments.change(name, |pipeline, last_ticket| {
+                self.deployments[namespace].change(name, |pipeline, last_ticket| {
                     let found = pipeline.unassigned.iter().position(|it| it.id == success);
                     let Some(success) = found.map(|it| pipeline.unassigned.remove(it)) else {
                         return;
@@ -74,9 +82,11 @@ impl State {
                     pipeline.on_event(event, Some(partition), last_ticket);
                 })
             }
-            PipelineChange::Abandon { ticket } => self.deployments.change(name, |pipeline, _| {
-                pipeline.drop_due(Some(RunStatus::Failed), |due| due.ticket == ticket);
-            }),
+            PipelineChange::Abandon { ticket } => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    pipeline.drop_due(Some(RunStatus::Failed), |due| due.ticket == ticket);
+                })
+            }
         };
         changed.map(|()| Reply::Done).ok_or(PipelineRefusal::NotFound)
     }
@@ -84,14 +94,15 @@ impl State {
     fn activate(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         name: &Arc<str>,
         activation: Activation,
     ) -> Result<Reply, PipelineRefusal> {
-        self.deployments.check_activation(name, &activation)?;
+        self.deployments[namespace].check_activation(name, &activation)?;
         let new = || Arc::new(DeployedPipeline { created: entry.wall, ..Default::default() });
-        self.deployments.rows.pipelines.entry(name.clone()).or_insert_with(new);
+        self.deployments[namespace].rows.pipelines.entry(name.clone()).or_insert_with(new);
         let kept = self.ruleset.pipeline_history as usize;
-        let number = self.deployments.change(name, |pipeline, _| {
+        let number = self.deployments[namespace].change(name, |pipeline, _| {
             let Activation { version, description, settings, children, next_time, .. } = activation;
             pipeline.current = match version {
                 NewVersion::RolledBack(number) => number,
@@ -127,13 +138,19 @@ impl State {
         Ok(Reply::Created(number.unwrap_or_default().into()))
     }
 
-    fn on_tick(&mut self, entry: EntryContext, name: &str, tick: ScheduleTick) -> Reply {
+    fn on_tick(
+        &mut self,
+        entry: EntryContext,
+        namespace: &Namespace,
+        name: &str,
+        tick: ScheduleTick,
+    ) -> Reply {
         let seen = Some((tick.version, tick.previous_next_time));
-        if self.deployments.get(name).map(|it| (it.current, it.next_time)) != seen {
+        if self.deployments[namespace].get(name).map(|it| (it.current, it.next_time)) != seen {
             return Reply::Dropped;
         }
-        self.alert_tick(entry, name, &tick);
-        self.deployments.change(name, |pipeline, last_ticket| {
+        self.alert_tick(entry, namespace, name, &tick);
+        self.deployments[namespace].change(name, |pipeline, last_ticket| {
             for (time, partition) in tick.times {
                 pipeline.on_event(TriggerEvent::Time(time), partition, last_ticket);
             }
@@ -145,17 +162,18 @@ impl State {
     fn create_backfill(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         name: &str,
         plan: BackfillPlan,
     ) -> Result<Reply, PipelineRefusal> {
-        let pipeline = self.deployments.get(name).ok_or(PipelineRefusal::NotFound)?;
+        let pipeline = self.deployments[namespace].get(name).ok_or(PipelineRefusal::NotFound)?;
         let period = pipeline.versions.get(&plan.version).and_then(|version| version.period);
         if period.is_none() || period != pipeline.settings.period() {
             return Err(PipelineRefusal::ConcurrentChange);
         }
-        self.deployments.rows.last_backfill += 1;
-        let id = self.deployments.rows.last_backfill;
-        self.deployments.change(name, |pipeline, _| {
+        self.deployments[namespace].rows.last_backfill += 1;
+        let id = self.deployments[namespace].rows.last_backfill;
+        self.deployments[namespace].change(name, |pipeline, _| {
             pipeline.backfills.insert(id, Backfill::new(id, plan, entry.wall));
         });
         Ok(Reply::Created(id))
@@ -163,16 +181,17 @@ impl State {
 
     fn update_backfill(
         &mut self,
+        namespace: &Namespace,
         name: &str,
         id: u64,
         state: BackfillState,
     ) -> Result<Reply, PipelineRefusal> {
-        let backfill = self.deployments.get(name).and_then(|it| it.backfills.get(&id));
+        let backfill = self.deployments[namespace].get(name).and_then(|it| it.backfills.get(&id));
         let old = backfill.ok_or(PipelineRefusal::NoSuchBackfill(id))?.state;
         if old.has_ended() && old != state {
             return Err(PipelineRefusal::BackfillEnded(id));
         }
-        let stopped = self.deployments.change(name, |pipeline, _| {
+        let stopped = self.deployments[namespace].change(name, |pipeline, _| {
             pipeline.backfills.entry(id).and_modify(|backfill| backfill.state = state);
             if !state.has_ended() {
                 return Vec::new();

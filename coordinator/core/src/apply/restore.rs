@@ -3,6 +3,7 @@
 
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
@@ -23,17 +24,25 @@ impl State {
     /// Makes every earlier index of the history stale, since the old cluster may have archived runs
     /// that this state has never had. Only for a state that is not replicated yet.
     pub fn skip_history_until(&mut self, now: WallTime) {
-        let archived = &mut self.runs.archived;
-        // No cluster changes its history once every microsecond.
-        archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
-        archived.forgotten = archived.position;
+        for namespace in self.namespaces.names() {
+            let archived = &mut self.runs.archived[namespace];
+            // No cluster changes its history once every microsecond.
+            archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
+            archived.forgotten = archived.position;
+        }
     }
 
     /// Records that the old cluster archived this generation of a run, which then does not run
     /// again. Only for a state that is not replicated yet and whose leases `Restored` has just
     /// ended.
-    pub fn mark_archived_after_backup(&mut self, run: &RunId, generation: u32, status: RunStatus) {
-        if let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run)
+    pub fn mark_archived_after_backup(
+        &mut self,
+        namespace: &Namespace,
+        run: &RunId,
+        generation: u32,
+        status: RunStatus,
+    ) {
+        if let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run)
             && self.runs.get(slot).generation <= generation
         {
             self.runs.get_mut(slot).status = status;
@@ -69,7 +78,7 @@ impl State {
 
     /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
     /// that are or may contain such a step.
-    pub fn pending_non_idempotent_steps(&self) -> Vec<(RunId, Vec<String>)> {
+    pub fn pending_non_idempotent_steps(&self) -> Vec<(Namespace, RunId, Vec<String>)> {
         let active_runs = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
         let steps = active_runs.map(|(_, run)| {
             let (root, section) = (run.frames.get(0), run.section(0));
@@ -78,11 +87,12 @@ impl State {
             let non_idempotent =
                 open.filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)));
             (
+                run.namespace.clone(),
                 run.id.clone(),
                 non_idempotent.map(|no| section.name(no).to_owned()).collect::<Vec<_>>(),
             )
         });
-        steps.filter(|(_, steps)| !steps.is_empty()).collect()
+        steps.filter(|(.., steps)| !steps.is_empty()).collect()
     }
 }
 

@@ -18,13 +18,13 @@ impl State {
     pub(super) fn on_retry_step(
         &mut self,
         entry: EntryContext,
-        RetryStep { request, run, path }: &RetryStep,
+        RetryStep { namespace, request, run, path }: &RetryStep,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
         let content = [b"retry\0", run.as_str().as_bytes(), b"\0", path.as_bytes()].concat();
-        self.deduplicated(entry, *request, Digest::of(&content), |state| {
-            let slot = match state.live_slot(run) {
+        self.deduplicated(entry, namespace, *request, Digest::of(&content), |state| {
+            let slot = match state.live_slot(namespace, run) {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };

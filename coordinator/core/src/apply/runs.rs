@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
+use dagmar_common::namespace::Namespace;
 
 use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::rules::EntryContext;
@@ -14,13 +15,14 @@ impl State {
     pub(super) fn on_cancel(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         request: RequestId,
         run: &RunId,
         reason: &str,
     ) -> Reply {
         let content = Digest::of(&[b"cancel\0", run.as_str().as_bytes()].concat());
-        self.deduplicated(entry, request, content, |state| {
-            let slot = match state.live_slot(run) {
+        self.deduplicated(entry, namespace, request, content, |state| {
+            let slot = match state.live_slot(namespace, run) {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };
@@ -40,6 +42,7 @@ impl State {
     pub(super) fn on_pause(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         request: RequestId,
         run: &RunId,
         by: Option<String>,
@@ -48,8 +51,8 @@ impl State {
         let mut content = b"pause\0".to_vec();
         content.push(u8::from(by.is_some()));
         content.extend_from_slice(run.as_str().as_bytes());
-        self.deduplicated(entry, request, Digest::of(&content), |state| {
-            match state.live_slot(run) {
+        self.deduplicated(entry, namespace, request, Digest::of(&content), |state| {
+            match state.live_slot(namespace, run) {
                 Err(refusal) => Reply::Refused(refusal),
                 Ok(slot) => {
                     state.runs.get_mut(slot).paused_by = by.map(Arc::from);
@@ -61,11 +64,13 @@ impl State {
         })
     }
 
-    pub(super) fn live_slot(&self, run: &RunId) -> Result<u32, Refusal> {
+    pub(super) fn live_slot(&self, namespace: &Namespace, run: &RunId) -> Result<u32, Refusal> {
         let ended = |status| Err(Refusal::RunEnded { run: run.clone(), status });
-        match self.runs.by_id.get(run) {
+        match self.runs.by_id[namespace].get(run) {
             None => Err(Refusal::NoSuchRun { run: run.clone() }),
-            Some(RunLocation::Archived(row)) => ended(self.runs.archived.summary(*row).status),
+            Some(RunLocation::Archived(row)) => {
+                ended(self.runs.archived[namespace].summary(*row).status)
+            }
             Some(RunLocation::Live(slot)) => match self.runs.get(*slot) {
                 row if row.is_live() => Ok(*slot),
                 row => ended(row.status),
@@ -99,18 +104,19 @@ impl State {
         }
     }
 
-    pub(super) fn on_archived(&mut self, runs: &[RunNo]) -> Reply {
-        self.runs.archived.position.0 += 1;
+    pub(super) fn on_archived(&mut self, namespace: &Namespace, runs: &[RunNo]) -> Reply {
+        self.runs.archived[namespace].position.0 += 1;
         for run in runs {
             let Some(slot) = self.runs.slot(*run) else { continue };
-            if !self.runs.get(slot).is_live() {
+            let run = self.runs.get(slot);
+            if !run.is_live() && run.namespace == *namespace {
                 self.touched.retain(|touched| *touched != slot);
                 self.remove_from_classes(slot);
                 self.runs.archive(slot);
             }
         }
-        self.runs.forget_archived(self.ruleset.archived_summaries);
-        Reply::Created(self.runs.archived.position.0)
+        self.runs.forget_archived(namespace, self.ruleset.archived_summaries);
+        Reply::Created(self.runs.archived[namespace].position.0)
     }
 
     /// Removes the run from every scheduling class.

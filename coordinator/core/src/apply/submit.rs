@@ -28,27 +28,40 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         let content = content_digest(&submit);
-        self.deduplicated(entry, submit.request, content, |state| {
-            state.start_run(entry, submit, None, out)
-        })
+        self.start_run(entry, submit, content, None, out)
     }
 
     /// Starts the run, unless its staged graph is still being validated. `imported` has the
     /// generation and the steps of an import.
-    pub(super) fn start_run(
+    fn start_run(
         &mut self,
         entry: EntryContext,
         submit: SubmitRun,
+        content: Digest,
         imported: Option<(u32, Payload)>,
         out: &mut ApplyOutput,
     ) -> Reply {
-        if self.staging.is_validating(&submit.graph) {
-            return Reply::RetryLater;
-        }
-        match self.create_run(entry, submit, imported, out) {
-            Ok((run, number)) => Reply::Submitted { run, number },
-            Err(refusal) => Reply::Refused(refusal),
-        }
+        let (namespace, context) = match self.decode_context(&submit.context) {
+            Ok(decoded) => decoded,
+            Err(refusal) => return Reply::Refused(refusal),
+        };
+        self.deduplicated(entry, &namespace, submit.request, content, |state| {
+            if state.staging[&namespace].is_validating(&submit.graph) {
+                return Reply::RetryLater;
+            }
+            match state.create_run(entry, &namespace, submit, context, imported, out) {
+                Ok((run, number)) => Reply::Submitted { run, number },
+                Err(refusal) => Reply::Refused(refusal),
+            }
+        })
+    }
+
+    fn decode_context(&self, encoded: &[u8]) -> Result<(Namespace, StoredContext), Refusal> {
+        let invalid =
+            |error| Refusal::InvalidParameters { reason: format!("invalid run context: {error}") };
+        let context = StoredContext::decode(encoded).map_err(invalid)?;
+        let namespace = context.fields.namespace().map_err(invalid)?;
+        self.require_namespace(&namespace).map(|()| (namespace, context))
     }
 
     /// Returns the original reply for a repeated request; otherwise runs `operation` and stores its
@@ -56,11 +69,12 @@ impl State {
     pub(super) fn deduplicated(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         request: RequestId,
         content: Digest,
         operation: impl FnOnce(&mut Self) -> Reply,
     ) -> Reply {
-        if let Some(completed) = self.requests.log.get(&request) {
+        if let Some(completed) = self.requests[namespace].log.get(&request) {
             return if completed.content == content {
                 completed.reply.clone()
             } else {
@@ -74,7 +88,7 @@ impl State {
             Reply::RetryLater | Reply::Refused(Refusal::NotStaged | Refusal::StaleHistory)
         );
         if !is_temporary {
-            self.requests.insert(entry.now, request, content, reply.clone());
+            self.requests[namespace].insert(entry.now, request, content, reply.clone());
         }
         reply
     }
@@ -82,45 +96,41 @@ impl State {
     fn create_run(
         &mut self,
         entry: EntryContext,
+        namespace: &Namespace,
         submit: SubmitRun,
+        context: StoredContext,
         imported: Option<(u32, Payload)>,
         out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |(generation, _)| *generation);
-        let context = StoredContext::decode(&submit.context).map_err(|error| {
-            Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
-        })?;
         if generation == 0 {
-            self.check_idempotency_key(&context.fields)?;
+            self.check_idempotency_key(namespace, &context.fields)?;
         }
-        if submit.history.position < self.runs.archived.forgotten {
+        if submit.history.position < self.runs.archived[namespace].forgotten {
             return Err(Refusal::StaleHistory);
         }
-        let namespace = context.fields.namespace().map_err(|error| Refusal::InvalidParameters {
-            reason: format!("invalid run context: {error}"),
-        })?;
-        self.check_ticket(&submit, &context.fields)?;
-        let parent = self.find_parent(&context.fields, generation)?;
-        let id = self.free_run_id(&submit, generation)?;
-        self.require_staged(&submit.graph, StagedPart::Graph)?;
-        self.require_staged(&submit.parameters, StagedPart::Parameters)?;
+        self.check_ticket(namespace, &submit, &context.fields)?;
+        let parent = self.find_parent(namespace, &context.fields, generation)?;
+        let id = self.free_run_id(namespace, &submit, generation)?;
+        self.require_staged(namespace, &submit.graph, StagedPart::Graph)?;
+        self.require_staged(namespace, &submit.parameters, StagedPart::Parameters)?;
         if let Some((_, steps)) = &imported {
-            self.require_staged(steps, StagedPart::Steps)?;
+            self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
-        let graph = self.shared_graph(submit.graph)?;
-        let bytes = self.take_payload(submit.parameters)?;
+        let graph = self.shared_graph(namespace, submit.graph)?;
+        let bytes = self.take_payload(namespace, submit.parameters)?;
         let parameters = stored::decode_parameters(&bytes)
             .map_err(|error| Refusal::InvalidParameters { reason: error.to_string() })?;
-        let steps = imported.map(|(_, steps)| self.take_payload(steps)).transpose()?;
+        let steps = imported.map(|(_, steps)| self.take_payload(namespace, steps)).transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
         let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
-        let queues = self.build_queues(&namespace, &graph.tasks, Vec::new(), entry);
+        let queues = self.build_queues(namespace, &graph.tasks, Vec::new(), entry);
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
         run.context = context;
-        run.namespace = namespace;
+        run.namespace = namespace.clone();
         run.submitted = entry.wall;
         run.first_index = entry.index;
         run.generation = generation;
@@ -140,14 +150,19 @@ impl State {
     }
 
     /// Returns the requested run id, or for a generated one that is taken, the id with a suffix.
-    fn free_run_id(&self, submit: &SubmitRun, generation: u32) -> Result<RunId, Refusal> {
+    fn free_run_id(
+        &self,
+        namespace: &Namespace,
+        submit: &SubmitRun,
+        generation: u32,
+    ) -> Result<RunId, Refusal> {
         let requested = &submit.run;
         let bytes_max = self.ruleset.run_id_bytes;
         if requested.as_str().len() > bytes_max as usize {
             let reason = format!("a run id must be at most {bytes_max} bytes");
             return Err(Refusal::InvalidParameters { reason });
         }
-        let is_free = match self.runs.by_id.get(requested) {
+        let is_free = match self.runs.by_id[namespace].get(requested) {
             None => generation > 0 || submit.history.run.is_none(),
             Some(RunLocation::Archived(_)) => generation > 0,
             Some(RunLocation::Live(_)) => false,
@@ -164,7 +179,8 @@ impl State {
         let suffixes = (first..end).chain([first.saturating_add(self.last_run.0)]);
         let suffixed = suffixes.map(|number| RunId::new(&format!("{requested}-{number}")));
         let mut free = suffixed.filter(|name| {
-            name.as_str().len() <= bytes_max as usize && !self.runs.by_id.contains_key(name)
+            name.as_str().len() <= bytes_max as usize
+                && !self.runs.by_id[namespace].contains_key(name)
         });
         free.next().ok_or_else(|| Refusal::RunIdTaken { run: requested.clone() })
     }
@@ -172,7 +188,11 @@ impl State {
     /// Returns the graph, shared with live runs that use the same one. A staged payload is always
     /// validated and consumed before the lookup, because whether a shared graph is still in memory
     /// is not replicated state: a snapshot being written may hold it on one replica only.
-    fn shared_graph(&mut self, payload: Payload) -> Result<Arc<SharedGraph>, Refusal> {
+    fn shared_graph(
+        &mut self,
+        namespace: &Namespace,
+        payload: Payload,
+    ) -> Result<Arc<SharedGraph>, Refusal> {
         let shared = |state: &State, digest: Digest| {
             let graph = state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade);
             graph.filter(|graph| !graph.is_extended())
@@ -188,7 +208,7 @@ impl State {
                 (digest, graph.map_err(|error| error.to_string()))
             }
             Payload::Staged(digest) => {
-                (digest, self.staging.take_graph(digest).ok_or(Refusal::NotStaged)?)
+                (digest, self.staging[namespace].take_graph(digest).ok_or(Refusal::NotStaged)?)
             }
         };
         let graph = graph.map_err(|reason| Refusal::InvalidGraph { reason })?;
@@ -196,19 +216,30 @@ impl State {
     }
 
     /// Checked for all payloads up front, so that none is consumed unless all are available.
-    fn require_staged(&self, payload: &Payload, part: StagedPart) -> Result<(), Refusal> {
+    fn require_staged(
+        &self,
+        namespace: &Namespace,
+        payload: &Payload,
+        part: StagedPart,
+    ) -> Result<(), Refusal> {
         match payload {
-            Payload::Staged(digest) if !self.staging.is_ready(*digest, part) => {
+            Payload::Staged(digest) if !self.staging[namespace].is_ready(*digest, part) => {
                 Err(Refusal::NotStaged)
             }
             Payload::Staged(_) | Payload::Inline(_) => Ok(()),
         }
     }
 
-    pub(super) fn take_payload(&mut self, payload: Payload) -> Result<Vec<u8>, Refusal> {
+    pub(super) fn take_payload(
+        &mut self,
+        namespace: &Namespace,
+        payload: Payload,
+    ) -> Result<Vec<u8>, Refusal> {
         match payload {
             Payload::Inline(bytes) => Ok(bytes),
-            Payload::Staged(digest) => self.staging.take(digest).ok_or(Refusal::NotStaged),
+            Payload::Staged(digest) => {
+                self.staging[namespace].take(digest).ok_or(Refusal::NotStaged)
+            }
         }
     }
 
@@ -314,29 +345,34 @@ impl State {
         content.extend_from_slice(&content_digest(&import.submit).0);
         content.extend_from_slice(&import.steps.digest().0);
         content.extend_from_slice(&import.generation.to_le_bytes());
-        let request = import.submit.request;
-        self.deduplicated(entry, request, Digest::of(&content), |state| {
-            state.start_run(entry, import.submit, Some((import.generation, import.steps)), out)
-        })
+        let imported = Some((import.generation, import.steps));
+        self.start_run(entry, import.submit, Digest::of(&content), imported, out)
     }
 
     pub(super) fn on_stage(
         &mut self,
+        namespace: &Namespace,
         name: (Digest, StagedPart),
         extent: (u64, u64),
         bytes: Vec<u8>,
     ) -> Reply {
-        match self.staging.add(self.time, name, extent, bytes, &self.ruleset) {
+        match self.staging[namespace].add(self.time, name, extent, bytes, &self.ruleset) {
             Ok(()) => Reply::Done,
             Err(ChunkError::Full) => Reply::Refused(Refusal::StagingFull),
             Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
         }
     }
 
-    /// Checks staged graphs for at most `units`; returns the units left.
+    /// Checks staged graphs for at most `units`, which namespaces share; returns the units left.
     pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
         let per_unit = u64::from(self.ruleset.edges_per_unit);
-        let remaining = self.staging.validate(u64::from(units) * per_unit);
+        let mut remaining = u64::from(units) * per_unit;
+        let mut pending =
+            Vec::from_iter(self.staging.values_mut().filter(|it| it.has_pending_validation()));
+        while let Some(staging) = pending.pop() {
+            let share = remaining / (pending.len() as u64 + 1);
+            remaining -= share - staging.validate(share);
+        }
         (remaining / per_unit) as u32
     }
 }

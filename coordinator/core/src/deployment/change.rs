@@ -6,6 +6,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::encoding;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::RequestId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::time::WallTime;
 
@@ -110,8 +111,8 @@ pub enum PipelineRefusal {
 }
 
 impl PipelineChange {
-    pub fn into_command(self, name: impl Into<Arc<str>>) -> Command {
-        Command::Pipeline { name: name.into(), change: Box::new(self) }
+    pub fn into_command(self, namespace: Namespace, name: impl Into<Arc<str>>) -> Command {
+        Command::Pipeline { namespace, name: name.into(), change: Box::new(self) }
     }
 
     /// The id of a change that must not be applied twice.

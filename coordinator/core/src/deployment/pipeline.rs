@@ -275,6 +275,16 @@ impl DeployedPipeline {
         }
     }
 
+    /// Drops the oldest of the runs that upstream successes have made due, if there are more than
+    /// `kept`. They pile up during a pause. Partitions need no limit, since each is due only once.
+    pub(crate) fn limit_due_successes(&mut self, kept: usize) {
+        let is_limited =
+            |due: &&DueRun| due.trigger == TriggerKind::Success && due.partition.is_none();
+        if let Some(excess) = self.due.iter().rev().filter(is_limited).nth(kept) {
+            self.take_due(excess.ticket);
+        }
+    }
+
     fn fire_without_partition(
         &mut self,
         event: TriggerEvent,

@@ -9,14 +9,15 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::logical_time;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::Submission;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::{DueRun, MissedTimes, PipelineChange, ScheduleTick, UnassignedSuccess};
-use crate::State;
 use crate::command::Command;
+use crate::query::NamespaceView;
 
 /// A delay, or a difference between two clocks, that needs no reaction.
 pub const ON_TIME: Span = Span::from_secs(60);
@@ -30,6 +31,7 @@ const LAUNCHES_MAX: usize = 32;
 /// A pipeline whose triggers need the clock or the calendar.
 #[derive(Clone, Debug)]
 pub struct TriggerWork {
+    namespace: Namespace,
     pub name: Arc<str>,
     version: u32,
     settings: PipelineSettings,
@@ -50,13 +52,13 @@ pub struct Launch {
     pub retry: Option<(RunId, Vec<String>)>,
 }
 
-impl State {
+impl NamespaceView<'_> {
     /// The pipelines with scheduled times up to `now`, or with unassigned successes.
     ///
     /// `may_be_ahead` adds those whose schedule was handled by a clock that was ahead. That needs a
     /// scan, so ask for it only in a new term and after the clock was set back.
-    pub fn trigger_work(&self, now: WallTime, may_be_ahead: bool) -> Vec<TriggerWork> {
-        let all = &self.deployments;
+    pub fn trigger_work(self, now: WallTime, may_be_ahead: bool) -> Vec<TriggerWork> {
+        let all = self.deployments();
         let is_ahead = |until: WallTime| until.since(now) > ON_TIME;
         let scanned = all.iter().take(if may_be_ahead { usize::MAX } else { 0 });
         let ahead = scanned.filter(|(_, it)| is_ahead(it.handled_until)).map(|(name, _)| name);
@@ -67,6 +69,7 @@ impl State {
             let next_time =
                 pipeline.next_time.filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
             (next_time.is_some() || !pipeline.unassigned.is_empty()).then(|| TriggerWork {
+                namespace: self.name().clone(),
                 name: name.clone(),
                 version: pipeline.current,
                 settings: pipeline.settings.clone(),
@@ -79,10 +82,10 @@ impl State {
     }
 
     /// The due runs that may start now. Those of one pipeline are adjacent and in order.
-    pub fn launches(&self) -> Vec<Launch> {
+    pub fn launches(self) -> Vec<Launch> {
         let mut launches = Vec::new();
-        for name in self.deployments.with_work() {
-            let Some(pipeline) = self.deployments.get(name) else { continue };
+        for name in self.deployments().with_work() {
+            let Some(pipeline) = self.deployments().get(name) else { continue };
             let retry = |due: &DueRun| {
                 let steps = &pipeline.backfills.get(&due.backfill?)?.plan.steps;
                 let run = pipeline.latest_run(due.partition?).filter(|_| !steps.is_empty())?;
@@ -117,7 +120,10 @@ impl TriggerWork {
             tick.times.iter_mut().for_each(|(time, number)| *number = partition(*time));
             changes.push(PipelineChange::Tick(tick));
         }
-        Ok(changes.into_iter().map(|change| change.into_command(self.name.clone())).collect())
+        Ok(changes
+            .into_iter()
+            .map(|change| change.into_command(self.namespace.clone(), self.name.clone()))
+            .collect())
     }
 
     fn tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {

@@ -7,6 +7,7 @@ use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBu
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
 use dagmar_common::lease::{HeldFence, Hello, LeaseState, Outcome, StartedTrial, TrialStatus};
 use dagmar_common::limits::WORKER_HEARTBEAT_INTERVAL;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 
 use super::*;
@@ -327,7 +328,12 @@ fn a_cancelled_trial_is_never_started_again() {
     harness.submit(2);
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
     let (request, run) = (RequestId(2), RunId::new("r"));
-    harness.apply_all(vec![Command::Cancel { request, run, reason: "enough".into() }]);
+    harness.apply_all(vec![Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request,
+        run,
+        reason: "enough".into(),
+    }]);
     harness.send_hello(2, 1, &[(1, LeaseState::Running)]);
     harness.confirm();
     harness.assert_actions("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");

@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::Fence;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
-use super::Scheduler;
+use super::{Scheduler, SchedulingClass};
+use crate::state::per_namespace::PerNamespace;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pools {
     /// The pools that are defined, by name.
-    pub sizes: BTreeMap<String, u32>,
+    pub sizes: PerNamespace<BTreeMap<String, u32>>,
     /// Only pools and mutexes in which a slot is taken.
-    pub usage: BTreeMap<PoolId, PoolUsage>,
+    pub usage: PerNamespace<BTreeMap<PoolId, PoolUsage>>,
     /// The worker enforces the pools, because other coordinators share them.
     pub are_external: bool,
 }
@@ -35,34 +37,39 @@ impl PoolUsage {
 
 impl Pools {
     /// None if the pool is not defined.
-    pub fn size(&self, pool: &PoolId) -> Option<u32> {
-        if pool.is_mutex { Some(1) } else { self.sizes.get(&pool.name).copied() }
+    pub fn size(&self, namespace: &Namespace, pool: &PoolId) -> Option<u32> {
+        if pool.is_mutex { Some(1) } else { self.sizes[namespace].get(&pool.name).copied() }
     }
 
     /// The number of slots that the scheduler may hand out.
-    pub fn limit(&self, pool: &PoolId) -> u32 {
-        self.size(pool).unwrap_or(if self.are_external { u32::MAX } else { 0 })
+    pub fn limit(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
+        self.size(namespace, pool).unwrap_or(if self.are_external { u32::MAX } else { 0 })
     }
 
-    pub fn used(&self, pool: &PoolId) -> u32 {
-        self.usage.get(pool).map_or(0, PoolUsage::used)
+    pub fn used(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
+        self.usage[namespace].get(pool).map_or(0, PoolUsage::used)
     }
 
-    pub fn free_slots(&self, pool: &PoolId) -> u32 {
-        self.limit(pool).saturating_sub(self.used(pool))
+    pub fn free_slots(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
+        self.limit(namespace, pool).saturating_sub(self.used(namespace, pool))
     }
 
     /// When the next slot of a lost trial becomes free.
     pub fn next_release(&self) -> Option<LogTime> {
-        self.usage.values().flat_map(|usage| &usage.lost_until).min().copied()
+        self.usage
+            .values()
+            .flat_map(BTreeMap::values)
+            .flat_map(|usage| &usage.lost_until)
+            .min()
+            .copied()
     }
 }
 
 impl Scheduler {
     /// True if the class has no pool, or its pool has a free slot.
     pub fn has_slot(&self, class: u32) -> bool {
-        let pool = self.classes[class as usize].pool.as_ref();
-        pool.is_none_or(|pool| self.pools.free_slots(pool) > 0)
+        let SchedulingClass { namespace, pool, .. } = &self.classes[class as usize];
+        pool.as_ref().is_none_or(|pool| self.pools.free_slots(namespace, pool) > 0)
     }
 
     pub fn take_slot(&mut self, class: u32, fence: Fence) {
@@ -83,49 +90,56 @@ impl Scheduler {
 
     pub fn release_slot(&mut self, class: u32, fence: Fence) {
         let Some(pool) = self.classes[class as usize].pool.clone() else { return };
-        if let Some(usage) = self.pools.usage.get_mut(&pool) {
+        let namespace = &self.classes[class as usize].namespace.clone();
+        if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
             usage.leases.remove(&fence);
         }
-        self.rescan(&pool);
+        self.rescan(namespace, &pool);
     }
 
     /// Frees the slots of lost trials whose time has passed, and forgets unused pools.
     pub fn expire_slots(&mut self, now: LogTime) {
         let mut freed = Vec::new();
-        self.pools.usage.retain(|pool, usage| {
-            let used = usage.used();
-            usage.lost_until.retain(|until| *until > now);
-            freed.extend((usage.used() < used).then(|| pool.clone()));
-            usage.used() > 0
-        });
-        freed.iter().for_each(|pool| self.rescan(pool));
+        for (namespace, pools) in self.pools.usage.iter_mut() {
+            pools.retain(|pool, usage| {
+                let used = usage.used();
+                usage.lost_until.retain(|until| *until > now);
+                freed.extend((usage.used() < used).then(|| (namespace.clone(), pool.clone())));
+                usage.used() > 0
+            });
+        }
+        freed.iter().for_each(|(namespace, pool)| self.rescan(namespace, pool));
     }
 
     /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
-    pub fn set_pool(&mut self, name: String, size: Option<u32>) {
+    pub fn set_pool(&mut self, namespace: &Namespace, name: String, size: Option<u32>) {
         let pool = PoolId::pool(&name);
         match size {
-            Some(size) => self.pools.sizes.insert(name, size),
-            None => self.pools.sizes.remove(&name),
+            Some(size) => self.pools.sizes[namespace].insert(name, size),
+            None => self.pools.sizes[namespace].remove(&name),
         };
-        if let Some(usage) = self.pools.usage.get_mut(&pool) {
+        if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
             usage.was_resized = true;
         }
-        self.rescan(&pool);
+        self.rescan(namespace, &pool);
     }
 
-    pub fn has_pool(&self, name: &str) -> bool {
-        self.pools.sizes.contains_key(name)
+    pub fn has_pool(&self, namespace: &Namespace, name: &str) -> bool {
+        self.pools.sizes[namespace].contains_key(name)
     }
 
     fn usage_of(&mut self, class: u32) -> Option<&mut PoolUsage> {
-        let pool = self.classes[class as usize].pool.clone()?;
-        Some(self.pools.usage.entry(pool).or_default())
+        let class = &self.classes[class as usize];
+        let pool = class.pool.clone()?;
+        Some(self.pools.usage[&class.namespace].entry(pool).or_default())
     }
 
     /// Workers that became free while the pool was full were not compared with its classes.
-    fn rescan(&mut self, pool: &PoolId) {
-        let classes = self.classes.iter_mut().filter(|class| class.pool.as_ref() == Some(pool));
+    fn rescan(&mut self, namespace: &Namespace, pool: &PoolId) {
+        let classes = self
+            .classes
+            .iter_mut()
+            .filter(|class| class.pool.as_ref() == Some(pool) && class.namespace == *namespace);
         classes.for_each(|class| class.needs_full_scan = true);
     }
 }

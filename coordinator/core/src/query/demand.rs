@@ -92,8 +92,8 @@ impl State {
                 let planned = planned.entry(&run.namespace).or_default();
                 let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
                 if let Some(pool) = &self.scheduler.classes[queue.class as usize].pool {
-                    let all = || u64::from(self.scheduler.pools.free_slots(pool));
-                    let free = free_slots.entry(pool).or_insert_with(all);
+                    let all = || u64::from(self.scheduler.pools.free_slots(&run.namespace, pool));
+                    let free = free_slots.entry((&run.namespace, pool)).or_insert_with(all);
                     steps = steps.min(*free);
                     *free -= steps;
                 }

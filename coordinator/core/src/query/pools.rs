@@ -1,13 +1,12 @@
-//! The pools of a cluster, and the steps that hold or wait for their slots.
+//! The pools of a namespace, and the steps that hold or wait for their slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::RunNo;
 use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy};
 use dagmar_common::step_path::format_step_reference;
 
-use crate::state::State;
+use super::NamespaceView;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolView {
@@ -17,16 +16,17 @@ pub struct PoolView {
     pub waiting: u64,
 }
 
-impl State {
+impl NamespaceView<'_> {
     /// The pools that are defined, in use or waited for, by name. Mutexes are not listed.
-    pub fn pools(&self) -> Vec<PoolView> {
-        let pools = &self.scheduler.pools;
-        let used = pools.usage.keys().filter(|pool| !pool.is_mutex).map(|pool| &pool.name);
+    pub fn pools(self) -> Vec<PoolView> {
+        let pools = &self.state.scheduler.pools;
+        let used =
+            pools.usage[self.namespace].keys().filter(|pool| !pool.is_mutex).map(|pool| &pool.name);
         let mut waiting: BTreeMap<&String, u64> =
-            pools.sizes.keys().chain(used).map(|name| (name, 0)).collect();
-        let queues = self.runs.live().flat_map(|(_, run)| &run.queues);
+            pools.sizes[self.namespace].keys().chain(used).map(|name| (name, 0)).collect();
+        let queues = self.runs().flat_map(|view| &view.run.queues);
         for queue in queues.filter(|queue| queue.key.is_some()) {
-            let pool = self.scheduler.classes[queue.class as usize].pool.as_ref();
+            let pool = self.state.scheduler.classes[queue.class as usize].pool.as_ref();
             if let Some(pool) = pool.filter(|pool| !pool.is_mutex) {
                 *waiting.entry(&pool.name).or_default() += u64::from(queue.len);
             }
@@ -39,27 +39,27 @@ impl State {
         waiting.into_iter().map(view).collect()
     }
 
-    pub fn pool_occupancy(&self, pool: &PoolId) -> PoolOccupancy {
-        let pools = &self.scheduler.pools;
-        let fences = pools.usage.get(pool).into_iter().flat_map(|usage| &usage.leases);
-        let holders = fences.filter_map(|fence| self.leases.live(*fence)).map(|lease| {
-            let run = self.runs.get(lease.slot);
+    pub fn pool_occupancy(self, pool: &PoolId) -> PoolOccupancy {
+        let pools = &self.state.scheduler.pools;
+        let fences =
+            pools.usage[self.namespace].get(pool).into_iter().flat_map(|usage| &usage.leases);
+        let holders = fences.filter_map(|fence| self.state.leases.live(*fence)).map(|lease| {
+            let run = self.state.runs.get(lease.slot);
             format_step_reference(&run.id, &run.path(lease.node))
         });
         let holders = holders.take(HOLDERS_LISTED_MAX).collect();
-        PoolOccupancy { size: pools.size(pool), used: pools.used(pool), holders }
+        PoolOccupancy {
+            size: pools.size(self.namespace, pool),
+            used: pools.used(self.namespace, pool),
+            holders,
+        }
     }
 
     /// The sorted names of the pools that the graph uses and that are not defined.
-    pub fn undefined_pools(&self, graph: &Graph) -> Vec<String> {
+    pub fn undefined_pools(self, graph: &Graph) -> Vec<String> {
         let names: BTreeSet<_> = graph.tasks.iter().filter_map(|task| task.pool.as_ref()).collect();
-        let is_undefined = |name: &&String| !self.scheduler.pools.sizes.contains_key(*name);
+        let is_undefined =
+            |name: &&String| !self.state.scheduler.pools.sizes[self.namespace].contains_key(*name);
         names.into_iter().filter(is_undefined).cloned().collect()
-    }
-
-    /// Like [`State::undefined_pools`], for the graph of a run.
-    pub fn undefined_pools_of(&self, run: RunNo) -> Vec<String> {
-        let graph = self.runs.slot(run).map(|slot| &self.runs.get(slot).graph.graph);
-        graph.map_or_else(Vec::new, |graph| self.undefined_pools(graph))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
@@ -17,11 +18,10 @@ use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
 use super::{NodeRecords, RunningTrials};
-use crate::state::archived::ArchivedRunSummary;
+use crate::state::State;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{RunRow, StopReason};
 use crate::state::run_quota::RunQuotaStatus;
-use crate::state::{RunLocation, State};
 
 /// The search for nested maps visits at most this many frames, whatever the size of the run.
 const FRAMES_SEARCHED_MAX: usize = 4_096;
@@ -41,25 +41,7 @@ impl State {
         Some(RunView { state: self, run, running: None })
     }
 
-    /// Finds a run in the state by its id.
-    pub fn find_run(&self, run: &RunId) -> Option<RunView<'_>> {
-        match self.runs.by_id.get(run)? {
-            RunLocation::Live(slot) => {
-                Some(RunView { state: self, run: self.runs.get(*slot), running: None })
-            }
-            RunLocation::Archived(_) => None,
-        }
-    }
-
-    /// Finds the summary of a run that was archived recently.
-    pub fn find_summary(&self, run: &RunId) -> Option<&ArchivedRunSummary> {
-        match self.runs.by_id.get(run)? {
-            RunLocation::Live(_) => None,
-            RunLocation::Archived(row) => Some(self.runs.archived.summary(*row)),
-        }
-    }
-
-    /// The runs in the state, oldest first.
+    /// The runs of all namespaces, oldest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
         self.runs.live().map(|(_, run)| RunView { state: self, run, running: None })
     }
@@ -85,6 +67,10 @@ impl<'a> RunView<'a> {
 
     pub fn number(&self) -> RunNo {
         self.run.number
+    }
+
+    pub fn namespace(&self) -> &'a Namespace {
+        &self.run.namespace
     }
 
     pub fn run_id(&self) -> &'a RunId {

@@ -1,6 +1,7 @@
 //! Totals over the whole state, for metrics.
 
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 
@@ -34,9 +35,16 @@ impl ArchiveBacklog {
 
 impl State {
     /// `is_exempt` selects runs that are not meant to be archived.
-    pub fn archive_backlog(&self, is_exempt: impl Fn(&RunId) -> bool) -> ArchiveBacklog {
+    pub fn archive_backlog(
+        &self,
+        is_exempt: impl Fn(&Namespace, &RunId) -> bool,
+    ) -> ArchiveBacklog {
         let mut backlog = ArchiveBacklog::default();
-        for (_, run) in self.runs.live().filter(|(_, run)| !run.is_live() && !is_exempt(&run.id)) {
+        for (_, run) in self
+            .runs
+            .live()
+            .filter(|(_, run)| !run.is_live() && !is_exempt(&run.namespace, &run.id))
+        {
             backlog.runs += 1;
             backlog.oldest_end = backlog.oldest_end.into_iter().chain(run.ended).min();
         }

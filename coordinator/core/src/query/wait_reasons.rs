@@ -259,7 +259,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
         });
     }
     let context = &run.context.fields;
-    let pipeline = state.deployments.get(context.pipeline())?;
+    let pipeline = state.deployments[&run.namespace].get(context.pipeline())?;
     if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
         let partition = context.partition.as_ref()?.key.clone();
         return Some(WaitReason::PartitionInUse { partition, run: other.clone() });
@@ -428,7 +428,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     let class = &state.scheduler.classes[queue.class as usize];
     if let Some(pool) = class.pool.clone().filter(|_| !state.scheduler.has_slot(queue.class)) {
         let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
-        let occupancy = Some(state.pool_occupancy(&pool));
+        let occupancy = Some(state.within(&run.namespace).pool_occupancy(&pool));
         return reasons.push(WaitReason::Pool { pool, attempt, occupancy });
     }
     if let Some(quota) = state.exhausted_quota(queue.class) {

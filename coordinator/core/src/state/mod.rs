@@ -10,6 +10,7 @@ pub(crate) mod graph;
 pub(crate) mod imported;
 pub(crate) mod lease;
 pub(crate) mod node;
+pub(crate) mod per_namespace;
 pub(crate) mod request;
 pub(crate) mod run;
 pub(crate) mod run_quota;
@@ -23,12 +24,12 @@ use std::sync::{Arc, Weak};
 
 use archived::{ArchivedRunSummary, RecentArchives};
 use cow_table::Column;
-use dagmar_common::ids::{
-    ClusterId, Digest, HistoryPosition, LogIndex, RunId, RunNo, WorkerId, WorkerNo,
-};
+use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
 use graph::SharedGraph;
 use lease::Leases;
+use per_namespace::PerNamespace;
 use request::Requests;
 use run::RunRow;
 use run_quota::RunQuotas;
@@ -63,13 +64,13 @@ pub struct State {
     pub(crate) workers: Workers,
     pub(crate) leases: Leases,
     pub(crate) timers: Timers,
-    pub(crate) requests: Requests,
-    pub(crate) staging: Staging,
+    pub(crate) requests: PerNamespace<Requests>,
+    pub(crate) staging: PerNamespace<Staging>,
     pub(crate) scheduler: Scheduler,
     /// Shared with the threads that authenticate callers, and copied on each change.
     pub(crate) members: Arc<MemberTable>,
     pub(crate) alerts: Alerts,
-    pub(crate) deployments: Deployments,
+    pub(crate) deployments: PerNamespace<Deployments>,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
     /// Runs with an agenda; the next turn belongs to the first.
@@ -83,10 +84,10 @@ pub struct State {
 pub(crate) struct RunTable {
     pub slots: Column<Option<Box<RunRow>>, 16>,
     pub free: Vec<u32>,
-    pub archived: RecentArchives,
+    pub archived: PerNamespace<RecentArchives>,
     /// Derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
-    pub by_id: BTreeMap<RunId, RunLocation>,
+    pub by_id: PerNamespace<BTreeMap<RunId, RunLocation>>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
     pub quotas: RunQuotas,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
@@ -121,12 +122,12 @@ impl State {
             workers: Workers::default(),
             leases: Leases::default(),
             timers: Timers::new(),
-            requests: Requests::default(),
-            staging: Staging::default(),
+            requests: PerNamespace::default(),
+            staging: PerNamespace::default(),
             scheduler: Scheduler::default(),
             members: Arc::default(),
             alerts: Alerts::default(),
-            deployments: Deployments::default(),
+            deployments: PerNamespace::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),
             touched: Vec::new(),
@@ -173,7 +174,7 @@ impl State {
     pub fn has_agenda(&self) -> bool {
         !self.run_queue.is_empty()
             || self.scheduler.is_unfinished
-            || self.staging.has_pending_validation()
+            || self.staging.values().any(Staging::has_pending_validation)
     }
 
     /// Whether trials are leased, whose outcomes should not wait for the agenda of other runs.
@@ -185,23 +186,8 @@ impl State {
         &self.members
     }
 
-    /// An index of the history that was complete at this position has every run that left the
-    /// state.
-    pub fn history_position(&self) -> HistoryPosition {
-        self.runs.archived.position
-    }
-
     pub fn alerts(&self) -> &Alerts {
         &self.alerts
-    }
-
-    /// Whether a recent request with this id has been applied.
-    pub fn has_answered(&self, request: dagmar_common::ids::RequestId) -> bool {
-        self.requests.log.get(&request).is_some()
-    }
-
-    pub fn deployments(&self) -> &Deployments {
-        &self.deployments
     }
 
     pub fn namespaces(&self) -> &NamespaceTable {
@@ -240,7 +226,7 @@ impl RunTable {
     }
 
     pub fn add(&mut self, run: RunRow) -> u32 {
-        let (number, id) = (run.number, run.id.clone());
+        let (number, namespace, id) = (run.number, run.namespace.clone(), run.id.clone());
         let graph = (run.graph.digest, Arc::downgrade(&run.graph));
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -250,7 +236,7 @@ impl RunTable {
             None => self.slots.push(Some(Box::new(run))),
         };
         self.by_number.insert(number, slot);
-        self.by_id.insert(id, RunLocation::Live(slot));
+        self.by_id[&namespace].insert(id, RunLocation::Live(slot));
         self.graphs.insert(graph.0, graph.1);
         slot
     }
@@ -269,24 +255,26 @@ impl RunTable {
         let Some(run) = self.slots.get_mut(slot).take() else { return };
         self.free.push(slot);
         self.by_number.remove(&run.number);
+        let archived = &mut self.archived[&run.namespace];
         let summary = ArchivedRunSummary {
             number: run.number,
             run_id: run.id.clone(),
             status: run.status,
             submitted: run.submitted,
-            position: self.archived.position,
+            position: archived.position,
         };
-        let row = self.archived.summaries.push(summary);
-        self.by_id.insert(run.id.clone(), RunLocation::Archived(row));
+        let row = archived.summaries.push(summary);
+        self.by_id[&run.namespace].insert(run.id.clone(), RunLocation::Archived(row));
         self.pending_drop.push(*run);
     }
 
     /// Drops all but the newest `kept` summaries.
-    pub fn forget_archived(&mut self, kept: u32) {
-        while let Some((row, run)) = self.archived.forget_oldest(kept) {
+    pub fn forget_archived(&mut self, namespace: &Namespace, kept: u32) {
+        let by_id = &mut self.by_id[namespace];
+        while let Some((row, run)) = self.archived[namespace].forget_oldest(kept) {
             // A later generation may have taken the id.
-            if self.by_id.get(&run) == Some(&RunLocation::Archived(row)) {
-                self.by_id.remove(&run);
+            if by_id.get(&run) == Some(&RunLocation::Archived(row)) {
+                by_id.remove(&run);
             }
         }
     }
@@ -317,15 +305,17 @@ impl RunTable {
     /// Rebuilds what is derived from the rows.
     pub fn rebuild_indexes(&mut self) {
         self.by_number.clear();
-        self.by_id.clear();
+        self.by_id = PerNamespace::default();
         // First, because a live run may continue an archived one of the same id.
-        for (row, summary) in self.archived.summaries.iter() {
-            self.by_id.insert(summary.run_id.clone(), RunLocation::Archived(row));
+        for (namespace, archived) in self.archived.iter() {
+            for (row, summary) in archived.summaries.iter() {
+                self.by_id[namespace].insert(summary.run_id.clone(), RunLocation::Archived(row));
+            }
         }
         for (slot, run) in (0..).zip(self.slots.iter()) {
             if let Some(run) = run {
                 self.by_number.insert(run.number, slot);
-                self.by_id.insert(run.id.clone(), RunLocation::Live(slot));
+                self.by_id[&run.namespace].insert(run.id.clone(), RunLocation::Live(slot));
                 self.graphs.insert(run.graph.digest, Arc::downgrade(&run.graph));
             }
         }

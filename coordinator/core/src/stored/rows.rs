@@ -14,7 +14,7 @@ use super::basic_types::{encoded, fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::alerts::Alerts;
 use crate::command::StagedPart;
-use crate::deployment::{DeploymentRows, PipelineRefusal};
+use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
 use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
@@ -31,13 +31,14 @@ use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
+use crate::state::per_namespace::PerNamespace;
 use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
     ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason,
     StoredContext,
 };
 use crate::state::run_quota::RunQuotaStatus;
-use crate::state::staging::{StagedPayload, StagingPhase};
+use crate::state::staging::{StagedPayload, Staging, StagingPhase};
 use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
@@ -322,6 +323,32 @@ numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools { sizes, usage, are_external });
 fields!(PoolUsage { leases, lost_until, was_resized });
 fields!(PoolId { name, is_mutex });
+
+impl<T: Pack + Default> Pack for PerNamespace<T> {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.iter().len() as u64);
+        for (namespace, part) in self.iter() {
+            namespace.pack(writer);
+            part.pack(writer);
+        }
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(Vec::<(Namespace, T)>::unpack(reader)?.into_iter().collect())
+    }
+}
+
+impl Pack for Deployments {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.rows.pack(writer);
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Pack::unpack(reader).map(Deployments::from_rows)
+    }
+}
+
+fields!(Staging { payloads });
 
 impl Pack for StagedPayload {
     fn pack(&self, writer: &mut Writer<'_>) {

@@ -7,13 +7,15 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::namespace::Namespace;
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
-use crate::deployment::Deployments;
 use crate::placement::WaitingRun;
+use crate::state::archived::RecentArchives;
 use crate::state::cow_table::Freeze;
 use crate::state::graph::SharedGraph;
 use crate::state::lease::LeaseRow;
+use crate::state::request::Requests;
 use crate::state::{RunLocation, RunTable, State};
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
@@ -25,7 +27,7 @@ impl State {
         let runs = RunTable {
             slots: self.runs.slots.freeze(),
             free: self.runs.free.clone(),
-            archived: self.runs.archived.freeze(),
+            archived: self.runs.archived.freeze(RecentArchives::freeze),
             ..RunTable::default()
         };
         FrozenState(Box::new(State {
@@ -41,12 +43,12 @@ impl State {
             workers: self.workers.clone(),
             leases: self.leases.freeze(),
             timers: self.timers.freeze(),
-            requests: self.requests.freeze(),
-            staging: self.staging.freeze(),
+            requests: self.requests.freeze(Requests::freeze),
+            staging: self.staging.freeze(|staging| staging.freeze()),
             scheduler: self.scheduler.freeze(),
             members: self.members.clone(),
             alerts: self.alerts.clone(),
-            deployments: self.deployments.freeze(),
+            deployments: self.deployments.freeze(|all| all.freeze()),
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
             touched: Vec::new(),
@@ -56,7 +58,7 @@ impl State {
     /// Copies runs with all that their records need, to be read on another thread. Unlike
     /// [`State::freeze`], this costs nothing for other runs. The copy lacks the runs that this state
     /// lacks, and must never apply an entry.
-    pub fn clone_runs(&mut self, runs: &[RunId]) -> State {
+    pub fn clone_runs(&mut self, namespace: &Namespace, runs: &[RunId]) -> State {
         let mut copy = State {
             ruleset: self.ruleset.clone(),
             cluster: self.cluster,
@@ -67,7 +69,9 @@ impl State {
             ..State::new()
         };
         for run in runs {
-            let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run) else { continue };
+            let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run) else {
+                continue;
+            };
             let row = self.runs.get_mut(slot);
             row.freeze();
             let leases =
@@ -116,7 +120,7 @@ impl State {
             worker.recount(&self.leases, &self.scheduler.classes);
         }
         self.timers.rebuild_indexes();
-        self.requests.rebuild_indexes();
+        self.requests.values_mut().for_each(Requests::rebuild_indexes);
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
@@ -160,14 +164,14 @@ impl Pack for State {
         self.leases.pack(writer);
         self.timers.pack(writer);
         self.requests.pack(writer);
-        self.staging.payloads.pack(writer);
+        self.staging.pack(writer);
         self.scheduler.pack(writer);
         self.run_queue.pack(writer);
         self.ruleset.pack(writer);
         self.members.pack(writer);
         self.alerts.pack(writer);
         self.file_holders.pack(writer);
-        self.deployments.rows.pack(writer);
+        self.deployments.pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -187,14 +191,14 @@ impl Pack for State {
         state.leases = Pack::unpack(reader)?;
         state.timers = Pack::unpack(reader)?;
         state.requests = Pack::unpack(reader)?;
-        state.staging.payloads = Pack::unpack(reader)?;
+        state.staging = Pack::unpack(reader)?;
         state.scheduler = Pack::unpack(reader)?;
         state.run_queue = Pack::unpack(reader)?;
         state.ruleset = Pack::unpack(reader)?;
         state.members = Arc::new(Pack::unpack(reader)?);
         state.alerts = Pack::unpack(reader)?;
         state.file_holders = Pack::unpack(reader)?;
-        state.deployments = Deployments::from_rows(Pack::unpack(reader)?);
+        state.deployments = Pack::unpack(reader)?;
         Ok(state)
     }
 }

@@ -15,7 +15,7 @@ use dagmar_common::lease::{
     TrialStatus,
 };
 use dagmar_common::member::TokenId;
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::record::RunStatus;
@@ -60,14 +60,18 @@ fn batch_with_all_commands() -> CommandBatch {
     let ruleset = Ruleset { prefetch_window: Span(7), crash_limit: 9, ..Ruleset::baseline() };
     let mut commands = worker_commands();
     commands.extend(run_commands());
-    commands.extend(pipeline_changes().into_iter().map(|change| change.into_command("nightly")));
+    commands.extend(
+        pipeline_changes()
+            .into_iter()
+            .map(|change| change.into_command(Namespace::DEFAULT, "nightly")),
+    );
     commands.extend([
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
         Command::AlertDone { number: 300 },
         Command::Member(Box::new(MemberChange::Redeem { token: TokenId(7), key: KeyId(8) })),
-        Command::SetPool { name: "warehouse".into(), size: Some(4) },
+        Command::SetPool { namespace: Namespace::DEFAULT, name: "warehouse".into(), size: Some(4) },
         Command::TestOnly,
     ]);
     CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
@@ -93,17 +97,39 @@ fn run_commands() -> Vec<Command> {
     let mut commands = vec![
         Command::Submit(submit.clone()),
         Command::Import(Box::new(ImportRun { submit, generation: 3, steps })),
-        Command::Cancel { request, run: run.clone(), reason: "r".into() },
-        Command::Pause { request, run: run.clone(), by: Some("anna".to_owned()) },
+        Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request,
+            run: run.clone(),
+            reason: "r".into(),
+        },
+        Command::Pause {
+            namespace: Namespace::DEFAULT,
+            request,
+            run: run.clone(),
+            by: Some("anna".to_owned()),
+        },
         Command::Namespace {
             namespace: "ml".parse().unwrap(),
             change: NamespaceChange::Create(vec![NamespaceSetting::Gpus(Some(4))]),
         },
-        Command::RetryStep(RetryStep { request, run: run.clone(), path: "map.3".to_owned() }),
-        Command::Archived { runs: vec![RunNo(5)] },
+        Command::RetryStep(RetryStep {
+            namespace: Namespace::DEFAULT,
+            request,
+            run: run.clone(),
+            path: "map.3".to_owned(),
+        }),
+        Command::Archived { namespace: Namespace::DEFAULT, runs: vec![RunNo(5)] },
     ];
     for part in [StagedPart::Graph, StagedPart::Parameters, StagedPart::Steps, StagedPart::List] {
-        commands.push(Command::Stage { part, digest, offset: 1, total: 300, bytes: vec![0, 255] });
+        commands.push(Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset: 1,
+            total: 300,
+            bytes: vec![0, 255],
+        });
     }
     for decision in [
         NodeDecision::True,
@@ -312,8 +338,16 @@ fn busy_harness() -> Harness {
     harness.succeed("z", &[]);
     let ended = harness.submit(&graph(&[stub("a")]), &[]);
     let (part, digest) = (StagedPart::Parameters, Digest([9; 32]));
-    let stage = Command::Stage { part, digest, offset: 0, total: 9, bytes: vec![1, 2] };
-    harness.apply(vec![Command::Archived { runs: vec![ended] }, stage]);
+    let stage = Command::Stage {
+        namespace: Namespace::DEFAULT,
+        part,
+        digest,
+        offset: 0,
+        total: 9,
+        bytes: vec![1, 2],
+    };
+    harness
+        .apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![ended] }, stage]);
     let stopped = harness.submit(&graph(&[task("a").next("b"), task("b")]), &[]);
     harness.cancel(stopped);
     harness
@@ -448,7 +482,14 @@ fn corrupt_or_incomplete_data_is_refused() {
     for offset in (0..3 << 20).step_by(1 << 16) {
         let bytes = vec![5; 1 << 16];
         let part = StagedPart::Parameters;
-        let stage = Command::Stage { part, digest, offset, total: 3 << 20, bytes };
+        let stage = Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset,
+            total: 3 << 20,
+            bytes,
+        };
         let index = LogIndex(state.last_applied().0 + 1);
         let position = LogPosition { index, term: Term(1) };
         let batch =

@@ -4,6 +4,7 @@ use dagmar_common::alert::{Alert, AlertSubject};
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::graph::{AlertEvent, AlertRule, Graph, Partitioning, PipelineSettings};
 use dagmar_common::ids::{RequestId, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::time::{LogTime, Span, WallTime};
 
@@ -41,7 +42,7 @@ fn advance(harness: &mut Harness, span: Span) {
 }
 
 fn change(harness: &mut Harness, change: PipelineChange) {
-    harness.apply(vec![change.into_command("nightly")]);
+    harness.apply(vec![change.into_command(Namespace::DEFAULT, "nightly")]);
 }
 
 /// Deploys a pipeline whose schedule then has its time at the start.
@@ -93,7 +94,10 @@ fn a_failure_keeps_its_details_after_the_archive_and_under_a_new_leader() {
     let pipeline = alerting(graph(&[map("each", "xs", &[task("load")])]));
     harness.submit(&pipeline, &[("xs", "[1, 2, 3]")]);
     harness.run_to_end(&["each.1.load"], &[]);
-    let archived = Command::Archived { runs: vec![dagmar_common::ids::RunNo(1)] };
+    let archived = Command::Archived {
+        namespace: Namespace::DEFAULT,
+        runs: vec![dagmar_common::ids::RunNo(1)],
+    };
     harness.apply(vec![archived, Command::leader_up()]);
     let [(event, alert)] = &deliver(&mut harness)[..] else { panic!("not one alert") };
     let AlertSubject::Ended { failures, .. } = &alert.subject else { panic!("{alert:?}") };

@@ -2,6 +2,7 @@
 
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::lease::TrialStatus;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Mode, Step, composite, graph, map, stub, task};
@@ -170,6 +171,7 @@ fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
     let items = map("m", "xs", &[task("s")]).with_fail_fast().max_parallel(1);
     let run = harness.submit(&graph(&[items]), &[("xs", "[1, 2, 3]")]);
     harness.apply(vec![Command::Cancel {
+        namespace: Namespace::DEFAULT,
         request: RequestId(9),
         run: RunId::new(&format!("run-{run}")),
         reason: "enough".into(),

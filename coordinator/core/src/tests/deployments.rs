@@ -6,6 +6,7 @@ use dagmar_common::context::{ExecutorConfig, RunContext, TriggerKind};
 use dagmar_common::graph::{self, Graph, Partitioning, PipelineSettings, ScheduleTrigger};
 use dagmar_common::ids::{ClusterId, RequestId, RunId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::time::{Span, WallTime};
@@ -128,11 +129,11 @@ impl Cluster {
     }
 
     fn change(&mut self, name: &str, change: PipelineChange) -> Reply {
-        self.apply(change.into_command(name))
+        self.apply(change.into_command(Namespace::DEFAULT, name))
     }
 
     fn pipeline(&self, name: &str) -> &DeployedPipeline {
-        self.harness.state.deployments().get(name).expect("it is deployed")
+        self.harness.state.within_default().deployments().get(name).expect("it is deployed")
     }
 
     fn activation(&mut self, name: &str, version: NewVersion, settings: Settings) -> Activation {
@@ -140,7 +141,13 @@ impl Cluster {
         Activation {
             objects: None,
             request: self.request(),
-            replaces: self.harness.state.deployments().get(name).map(|it| it.current),
+            replaces: self
+                .harness
+                .state
+                .within_default()
+                .deployments()
+                .get(name)
+                .map(|it| it.current),
             version,
             description: String::new(),
             settings: settings.0,
@@ -162,7 +169,7 @@ impl Cluster {
     }
 
     fn trigger_commands(&self) -> Vec<Command> {
-        let work = self.harness.state.trigger_work(self.now(), true);
+        let work = self.harness.state.within_default().trigger_work(self.now(), true);
         work.iter().flat_map(|it| it.commands(self.now()).expect("the zones exist")).collect()
     }
 
@@ -190,7 +197,7 @@ impl Cluster {
         deployment.idempotency_key.clone_from(&self.idempotency_key);
         deployment.ticket.take_if(|ticket| *ticket == 0);
         let run = self.history.get(&submission.run).copied();
-        let position = self.harness.state.history_position();
+        let position = self.harness.state.within_default().history_position();
         self.apply(Command::Submit(SubmitRun {
             history: HistoryLookup { position, run, last_suffix: 0 },
             request,
@@ -207,11 +214,14 @@ impl Cluster {
     fn launch(&mut self) -> Vec<String> {
         self.handle_triggers();
         let mut started = Vec::new();
-        while let Some(launch) = self.harness.state.launches().into_iter().next() {
+        while let Some(launch) = self.harness.state.within_default().launches().into_iter().next() {
             if let Reply::Submitted { run, .. } = self.submit(&launch) {
                 started.push(run.to_string());
             }
-            assert!(!self.harness.state.launches().contains(&launch), "{launch:?} is stuck");
+            assert!(
+                !self.harness.state.within_default().launches().contains(&launch),
+                "{launch:?} is stuck"
+            );
         }
         started
     }
@@ -268,11 +278,17 @@ impl Cluster {
     }
 
     fn status(&self, run: &str) -> RunStatus {
-        self.harness.state.find_run(&RunId::new(run)).expect("it exists").status()
+        self.harness.state.within_default().find_run(&RunId::new(run)).expect("it exists").status()
     }
 
     fn context_of(&self, run: &str) -> RunContext {
-        self.harness.state.find_run(&RunId::new(run)).expect("it exists").record().context
+        self.harness
+            .state
+            .within_default()
+            .find_run(&RunId::new(run))
+            .expect("it exists")
+            .record()
+            .context
     }
 
     fn backfill(&mut self, days: (i32, i32), filter: BackfillFilter, max_runs: u32) -> u64 {
@@ -321,7 +337,7 @@ impl Cluster {
         let (now, state) = (self.now(), &mut self.harness.state);
         state.skip_history_until(now);
         for run in archived.iter().map(|run| RunId::new(run)) {
-            state.mark_archived_after_backup(&run, 0, RunStatus::Succeeded);
+            state.mark_archived_after_backup(&Namespace::DEFAULT, &run, 0, RunStatus::Succeeded);
             self.history.insert(run, (RunStatus::Succeeded, now));
         }
         assert_eq!(state.check(), Ok(()));
@@ -378,6 +394,19 @@ fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
 }
 
 #[test]
+fn a_paused_pipeline_keeps_only_the_latest_upstream_successes() {
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
+    for state in [&mut cluster.harness.state, &mut cluster.harness.replica] {
+        state.ruleset.due_successes = 2;
+    }
+    cluster.change("p", PipelineChange::Pause { by: Some("anna".into()) });
+    let runs = [(); 4].map(|()| cluster.start("a", None));
+    runs.iter().for_each(|run| cluster.succeed(run));
+    let due = cluster.pipeline("p").due.iter().map(|due| due.met.successes["a"].to_string());
+    assert_eq!(Vec::from_iter(due), runs[2..]);
+}
+
+#[test]
 fn a_clock_that_was_ahead_neither_stalls_the_schedule_nor_repeats_a_time() {
     let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", None))]);
     assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-20240110-0200"]);
@@ -428,10 +457,10 @@ fn a_repeated_tick_is_dropped() {
 fn a_ticket_starts_one_run_of_the_current_version() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
     cluster.run("a", None);
-    let stale = cluster.harness.state.launches().remove(0);
+    let stale = cluster.harness.state.within_default().launches().remove(0);
     assert_eq!(cluster.deploy("p", plain().after(&["a"])), Reply::Created(2));
     assert_eq!(cluster.submit(&stale), NOT_DUE);
-    let launch = cluster.harness.state.launches().remove(0);
+    let launch = cluster.harness.state.within_default().launches().remove(0);
     assert!(matches!(cluster.submit(&launch), Reply::Submitted { .. }));
     assert_eq!(cluster.submit(&launch), NOT_DUE);
 }
@@ -541,7 +570,7 @@ fn max_runs_queues_manual_runs_before_due_ones() {
 fn a_launch_that_has_lost_its_slot_is_refused_and_stays_due() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]).max_runs(1))]);
     cluster.run("a", None);
-    let launch = cluster.harness.state.launches().remove(0);
+    let launch = cluster.harness.state.within_default().launches().remove(0);
     let manual = cluster.start("p", None);
     assert_eq!(cluster.submit(&launch), NOT_DUE);
     cluster.succeed(&manual);
@@ -553,7 +582,12 @@ fn a_queued_run_ends_without_starting_when_it_is_cancelled_or_its_pipeline_is_re
     let mut cluster = Cluster::with(&[("p", plain().max_runs(1))]);
     let [first, second, third] = [(); 3].map(|()| cluster.start("p", None));
     let (request, run) = (cluster.request(), RunId::new(&second));
-    cluster.apply(Command::Cancel { request, run, reason: "enough".into() });
+    cluster.apply(Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request,
+        run,
+        reason: "enough".into(),
+    });
     assert_eq!(cluster.status(&second), RunStatus::Cancelled);
     assert_eq!(cluster.pipeline("p").queued_runs().len(), 1);
     cluster.change("p", PipelineChange::Remove);
@@ -658,7 +692,10 @@ fn a_snapshot_keeps_everything_that_is_pending() {
     let queued = cluster.start("p", Some(day(7)));
     cluster.run("a", None);
     let restored = State::restore(snapshot(&mut cluster.harness.state)).expect("it is readable");
-    assert_eq!(restored.deployments(), cluster.harness.state.deployments());
+    assert_eq!(
+        restored.within_default().deployments(),
+        cluster.harness.state.within_default().deployments()
+    );
     cluster.harness.state = restored;
     cluster.succeed("p-2024-01-01");
     cluster.succeed(&queued);
@@ -726,9 +763,9 @@ fn the_latest_success_outlasts_later_runs_and_versions() {
     assert_eq!(results.failure, Some(utc(10, 1, 0)));
 
     // The harness archives nothing, so the two runs that have ended are the backlog.
-    let backlog = cluster.harness.state.archive_backlog(|_| false);
+    let backlog = cluster.harness.state.archive_backlog(|_, _| false);
     assert_eq!((backlog.runs, backlog.oldest_end), (2, Some(utc(10, 0, 5))));
-    let backlog = cluster.harness.state.archive_backlog(|id| id.as_str() == run);
+    let backlog = cluster.harness.state.archive_backlog(|_, id| id.as_str() == run);
     assert_eq!((backlog.runs, backlog.oldest_end), (1, Some(utc(10, 1, 0))));
 }
 

@@ -4,6 +4,7 @@
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
 use dagmar_common::limits::LOST_AFTER;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{AttemptStatus, RunStatus};
 use dagmar_common::time::Span;
 
@@ -331,8 +332,8 @@ fn a_run_archived_after_the_backup_keeps_only_its_summary() {
     harness.running.clear();
     harness.apply(vec![Command::Restored { cluster: ClusterId(5) }]);
     let id = harness.state.run(run).expect("the run is live").run_id().clone();
-    harness.state.mark_archived_after_backup(&id, 0, RunStatus::Succeeded);
-    let summary = harness.state.find_summary(&id);
+    harness.state.mark_archived_after_backup(&Namespace::DEFAULT, &id, 0, RunStatus::Succeeded);
+    let summary = harness.state.within_default().find_summary(&id);
     assert_eq!(summary.map(|summary| summary.status), Some(RunStatus::Succeeded));
     assert_eq!(harness.state.check(), Ok(()));
 }

@@ -2,6 +2,7 @@
 
 use dagmar_common::graph::{CompositeMode, Graph, SecretSource, encode};
 use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Mode, Step, composite, graph, map, task};
@@ -112,7 +113,14 @@ fn awaiting_staged(section: &Graph) -> (Harness, Command, Command) {
     let ticket = harness.state.decision_request(run, node).unwrap().ticket;
     let bytes = encode(section);
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
-    let stage = Command::Stage { part: StagedPart::Graph, digest, offset: 0, total, bytes };
+    let stage = Command::Stage {
+        namespace: Namespace::DEFAULT,
+        part: StagedPart::Graph,
+        digest,
+        offset: 0,
+        total,
+        bytes,
+    };
     let decision = NodeDecision::Section(Payload::Staged(digest));
     (harness, stage, Command::Decided { run, node, ticket, decision })
 }
@@ -123,7 +131,7 @@ fn a_staged_section_runs_once_it_is_verified() {
     assert_eq!(harness.apply(vec![stage, decided.clone()]), [Reply::Done, Reply::RetryLater]);
     assert_eq!(harness.apply(vec![decided]), [Reply::Done]);
     assert_eq!(harness.running_paths(), ["s.dag.a"]);
-    assert!(harness.state.staging.payloads.is_empty());
+    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
 }
 
 #[test]
@@ -139,7 +147,7 @@ fn the_staged_section_of_a_cancelled_run_is_discarded() {
     harness.apply(vec![stage]);
     harness.cancel(RunNo(1));
     assert_eq!(harness.apply(vec![decided]), [Reply::Dropped]);
-    assert!(harness.state.staging.payloads.is_empty());
+    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
 }
 
 #[test]

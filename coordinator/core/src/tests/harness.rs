@@ -15,6 +15,7 @@ use dagmar_common::lease::{
     StartTrial, TrialStatus,
 };
 use dagmar_common::map_items::{FileVisitor, ItemCatalog, ItemsError};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -132,11 +133,15 @@ impl Harness {
     /// The copy of a run has the same record as the run in the whole state.
     fn compare_copies(&mut self) {
         let running: RunningTrials = self.running.keys().copied().step_by(2).collect();
-        let runs: Vec<RunId> = self.state.runs().map(|run| run.run_id().clone()).collect();
-        for run in runs {
-            let copy = self.state.clone_runs(std::slice::from_ref(&run));
+        let runs = self.state.runs().map(|run| (run.namespace().clone(), run.run_id().clone()));
+        for (namespace, run) in Vec::from_iter(runs) {
+            let copy = self.state.clone_runs(&namespace, std::slice::from_ref(&run));
             let [copied, original] = [&copy, &self.state].map(|state| {
-                let view = state.find_run(&run).expect("the run exists").with_running(&running);
+                let view = state
+                    .within(&namespace)
+                    .find_run(&run)
+                    .expect("the run exists")
+                    .with_running(&running);
                 (view.record(), view.node_records().take(20).collect::<Vec<_>>())
             });
             assert_eq!(copied, original);
@@ -213,7 +218,7 @@ impl Harness {
             parameters: Payload::Inline(stored::encode_parameters(&parameters)),
             context: Default::default(),
             history: HistoryLookup {
-                position: self.state.history_position(),
+                position: self.state.within_default().history_position(),
                 ..Default::default()
             },
         }
@@ -317,7 +322,7 @@ impl Harness {
         self.requests += 1;
         let (request, by) = (RequestId(self.requests), by.map(str::to_owned));
         let run = RunId::new(&format!("run-{run}"));
-        self.apply(vec![Command::Pause { request, run, by }]);
+        self.apply(vec![Command::Pause { namespace: Namespace::DEFAULT, request, run, by }]);
     }
 
     /// Retries a step of a live run, or returns why that is refused.
@@ -325,8 +330,14 @@ impl Harness {
         self.requests += 1;
         let (request, run) = (RequestId(self.requests), RunId::new(&format!("run-{run}")));
         let path = path.to_owned();
-        let reply =
-            self.apply(vec![Command::RetryStep(RetryStep { request, run, path })]).remove(0);
+        let reply = self
+            .apply(vec![Command::RetryStep(RetryStep {
+                namespace: Namespace::DEFAULT,
+                request,
+                run,
+                path,
+            })])
+            .remove(0);
         self.settle();
         match reply {
             Reply::Done => Ok(()),
@@ -339,7 +350,12 @@ impl Harness {
         self.requests += 1;
         let request = RequestId(self.requests);
         let run = RunId::new(&format!("run-{run}"));
-        self.apply(vec![Command::Cancel { request, run, reason: "enough".into() }]);
+        self.apply(vec![Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request,
+            run,
+            reason: "enough".into(),
+        }]);
         self.settle();
     }
 

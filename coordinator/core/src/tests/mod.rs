@@ -21,6 +21,7 @@ mod lost_after;
 mod maps;
 mod memory;
 mod model;
+mod ownership;
 mod placement;
 mod pools;
 mod quotas;

@@ -1,6 +1,7 @@
 //! Pools and mutexes: no more trials are leased than there are slots.
 
 use dagmar_common::limits::LOST_AFTER;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::time::Span;
 
@@ -13,7 +14,11 @@ use crate::effect::{Refusal, Reply};
 use crate::query::WaitReason;
 
 fn set_pool(harness: &mut Harness, size: Option<u32>) {
-    harness.apply(vec![Command::SetPool { name: "db".into(), size }]);
+    harness.apply(vec![Command::SetPool {
+        namespace: Namespace::DEFAULT,
+        name: "db".into(),
+        size,
+    }]);
     harness.settle();
 }
 
@@ -26,7 +31,7 @@ fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
 fn only_one_of_two_removals_succeeds() {
     let mut harness = Harness::new(1);
     set_pool(&mut harness, Some(1));
-    let remove = Command::SetPool { name: "db".into(), size: None };
+    let remove = Command::SetPool { namespace: Namespace::DEFAULT, name: "db".into(), size: None };
     let refused = Reply::Refused(Refusal::NoSuchPool { name: "db".into() });
     assert_eq!(harness.apply(vec![remove.clone(), remove]), [Reply::Done, refused]);
 }
@@ -71,13 +76,13 @@ fn a_pool_follows_its_size_without_stopping_trials() {
     let mut harness = Harness::new(8);
     let steps = graph(&["a", "b", "c", "d"].map(|name| task(name).pool("db")));
     let run = harness.submit(&steps, &[]);
-    assert_eq!(harness.state.undefined_pools(&steps), ["db"]);
+    assert_eq!(harness.state.within_default().undefined_pools(&steps), ["db"]);
     assert_eq!(harness.wait_reasons(run, Some("a"))[0], waits_for(PoolId::pool("db"), None, &[]));
 
     set_pool(&mut harness, Some(2));
     let full = waits_for(PoolId::pool("db"), Some(2), &["run-1/a", "run-1/b"]);
     assert_eq!(harness.wait_reasons(run, Some("c"))[0], full);
-    assert_eq!(harness.state.pools()[0].waiting, 2);
+    assert_eq!(harness.state.within_default().pools()[0].waiting, 2);
 
     set_pool(&mut harness, Some(1));
     harness.succeed("a", &[]);
@@ -117,5 +122,5 @@ fn a_lease_is_reacquired_only_with_a_free_slot() {
     lose_worker(&mut harness, 1);
     set_pool(&mut harness, Some(1));
     assert_eq!(reconnect(&mut harness, 1, &[a.0, b.0]), [b]);
-    assert_eq!(harness.state.pools()[0].occupancy.holders, ["run-1/a"]);
+    assert_eq!(harness.state.within_default().pools()[0].occupancy.holders, ["run-1/a"]);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, HistoryPosition, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Step, graph, stub, task};
@@ -68,7 +69,14 @@ fn a_large_graph_is_staged_in_chunks() {
     for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
         let offset = (number * STAGE_CHUNK_BYTES) as u64;
         let (part, total) = (StagedPart::Graph, bytes.len() as u64);
-        let stage = Command::Stage { part, digest, offset, total, bytes: chunk.to_vec() };
+        let stage = Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset,
+            total,
+            bytes: chunk.to_vec(),
+        };
         // Every chunk is sent twice, as after a lost answer.
         assert_eq!(harness.apply(vec![stage.clone(), stage]), [Reply::Done, Reply::Done]);
     }
@@ -87,9 +95,16 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
         let mut harness = Harness::new(1);
         let run = harness.submit(&built, &[]);
         let held = is_in_memory.then(|| harness.state.freeze());
-        harness.apply(vec![Command::Archived { runs: vec![run] }]);
+        harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
         let (part, bytes) = (StagedPart::Graph, bytes.to_vec());
-        harness.apply(vec![Command::Stage { part, digest, offset: 0, total, bytes }]);
+        harness.apply(vec![Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset: 0,
+            total,
+            bytes,
+        }]);
         harness.settle();
         let mut submit = harness.submission("again", &built, &[]);
         submit.graph = Payload::Staged(digest);
@@ -125,7 +140,14 @@ fn an_abandoned_upload_can_be_restarted() {
     let mut harness = Harness::new(1);
     let stage = |from: usize, to: usize| {
         let (part, offset) = (StagedPart::Graph, from as u64);
-        Command::Stage { part, digest, offset, total, bytes: bytes[from..to].to_vec() }
+        Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset,
+            total,
+            bytes: bytes[from..to].to_vec(),
+        }
     };
     assert_eq!(harness.apply(vec![stage(0, 7)]), [Reply::Done]);
     let gap = Reply::Refused(Refusal::NotStaged);
@@ -173,18 +195,26 @@ fn an_archived_run_leaves_its_summary() {
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&[task("a")]), &[]);
     let id = RunId::new("run-1");
-    harness.apply(vec![Command::Archived { runs: vec![run] }]);
+    harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
     assert!(harness.state.run(run).is_some(), "it has not ended");
     harness.succeed("a", &[]);
     let archive = Effect::Archive { run };
     assert!(harness.applied.effects.contains(&archive));
     harness.apply(vec![Command::leader_up()]);
     assert!(harness.applied.effects.contains(&archive), "a new leader repeats the effect");
-    assert_eq!(harness.apply(vec![Command::Archived { runs: vec![run] }]), [Reply::Created(2)]);
+    assert_eq!(
+        harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]),
+        [Reply::Created(2)]
+    );
     assert!(harness.state.run(run).is_none());
-    let summary = harness.state.find_summary(&id).expect("a summary stays");
+    let summary = harness.state.within_default().find_summary(&id).expect("a summary stays");
     assert_eq!(summary.status, RunStatus::Succeeded);
-    let cancel = Command::Cancel { request: RequestId(99), run: id.clone(), reason: "".into() };
+    let cancel = Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request: RequestId(99),
+        run: id.clone(),
+        reason: "".into(),
+    };
     let ended = Refusal::RunEnded { run: id, status: RunStatus::Succeeded };
     assert_eq!(harness.apply(vec![cancel]), [Reply::Refused(ended)]);
 }
@@ -196,7 +226,7 @@ fn after_four_archived_runs() -> Harness {
     harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
     for _ in 0..4 {
         let run = harness.submit(&graph(&[stub("a")]), &[]);
-        harness.apply(vec![Command::Archived { runs: vec![run] }]);
+        harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
     }
     harness
 }
@@ -204,10 +234,12 @@ fn after_four_archived_runs() -> Harness {
 #[test]
 fn the_state_remembers_a_bounded_number_of_runs_and_requests() {
     let state = after_four_archived_runs().state;
-    let has_summary = |number| state.find_summary(&RunId::new(&format!("run-{number}"))).is_some();
+    let has_summary = |number| {
+        state.within_default().find_summary(&RunId::new(&format!("run-{number}"))).is_some()
+    };
     assert_eq!([1, 2, 3, 4].map(has_summary), [false, false, true, true]);
-    assert_eq!(state.runs.by_id.len(), 2);
-    assert_eq!(state.requests.log.rows.len(), 3);
+    assert_eq!(state.runs.by_id[&Namespace::DEFAULT].len(), 2);
+    assert_eq!(state.requests[&Namespace::DEFAULT].log.rows.len(), 3);
 }
 
 #[test]
@@ -248,7 +280,7 @@ fn ids_stay_unique_however_far_behind_the_proposers_are() {
         for _ in 0..100 {
             if rng.chance(30) {
                 let (runs, ids) = ended.drain(..ended.len().min(rng.below(4) as usize)).unzip();
-                harness.apply(vec![Command::Archived { runs }]);
+                harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs }]);
                 batches.push(ids);
                 continue;
             }

@@ -3,6 +3,7 @@
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{FrameFolder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
@@ -352,7 +353,7 @@ fn only_an_archived_run_gets_a_next_generation() {
     let id = RunId::new("run-1");
     let taken = Reply::Refused(Refusal::RunIdTaken { run: id.clone() });
     assert_eq!(import(&mut harness, 1), std::slice::from_ref(&taken), "it is still there");
-    harness.apply(vec![Command::Archived { runs: vec![run] }]);
+    harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
     assert_eq!(import(&mut harness, 0), [taken], "a new run needs a name of its own");
     assert_eq!(import(&mut harness, 1), [Reply::Submitted { run: id, number: RunNo(2) }]);
     assert_eq!(harness.running_paths(), ["a"]);

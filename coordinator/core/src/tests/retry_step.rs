@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 
@@ -152,8 +153,18 @@ fn a_cancel_after_a_retry_loses_no_result() {
             harness.fail(path);
         }
         let (run, path) = (RunId::new("run-1"), "m.1.t".to_owned());
-        let retry = RetryStep { request: RequestId(100), run: run.clone(), path };
-        let cancel = Command::Cancel { request: RequestId(101), run, reason: "enough".into() };
+        let retry = RetryStep {
+            namespace: Namespace::DEFAULT,
+            request: RequestId(100),
+            run: run.clone(),
+            path,
+        };
+        let cancel = Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request: RequestId(101),
+            run,
+            reason: "enough".into(),
+        };
         assert_eq!(
             harness.apply(vec![Command::RetryStep(retry), cancel]),
             [Reply::Done, Reply::Done]

@@ -8,6 +8,7 @@ use dagmar_common::lease::TrialStatus;
 use dagmar_common::limits::{
     EDGES_PER_UNIT, ENTRY_UNITS_MAX, LOST_AFTER, STAGE_CHUNK_BYTES, WORKER_LEASES_MAX,
 };
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
@@ -93,7 +94,14 @@ impl UncheckedHarness {
         let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
         for (position, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
             let offset = position * STAGE_CHUNK_BYTES as u64;
-            let stage = Command::Stage { part, digest, offset, total, bytes: chunk.to_vec() };
+            let stage = Command::Stage {
+                namespace: Namespace::DEFAULT,
+                part,
+                digest,
+                offset,
+                total,
+                bytes: chunk.to_vec(),
+            };
             assert_eq!(self.apply(vec![stage]), [Reply::Done]);
         }
         Payload::Staged(digest)
@@ -219,7 +227,12 @@ fn a_run_of_many_tasks_is_cancelled_incrementally() {
     let large = harness.submit("large", &wide(LARGE_GRAPH_NODES));
     let run = RunId::new("large");
     let reason = "enough".into();
-    harness.apply(vec![Command::Cancel { request: RequestId(9), run, reason }]);
+    harness.apply(vec![Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request: RequestId(9),
+        run,
+        reason,
+    }]);
     assert!(harness.is_running(large), "it takes more than one entry");
     harness.run_to_end(large);
     let counts = harness.state.run(large).map(|run| run.counts()).unwrap_or_default();
@@ -236,7 +249,8 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
     }
     let fence = harness.state.leases_of(WorkerNo(0)).next().expect("one trial runs");
     let (request, run) = (RequestId(9), RunId::new("large"));
-    let cancel = Command::Cancel { request, run, reason: "enough".into() };
+    let cancel =
+        Command::Cancel { namespace: Namespace::DEFAULT, request, run, reason: "enough".into() };
     let outcomes = vec![outcome(fence, TrialStatus::Cancelled, &[])];
     harness.apply(vec![cancel, Command::Outcomes { worker: WORKER, outcomes }]);
     assert!(harness.is_running(large), "it takes more than one entry");
@@ -284,7 +298,10 @@ fn graph_validation_resumes_from_a_snapshot() {
     let graph = layers(100_000);
     let bytes = graph::encode(&graph);
     let Payload::Staged(digest) = harness.stage(&graph) else { unreachable!("it was staged") };
-    assert!(harness.state.staging.has_pending_validation(), "its checks take more than one entry");
+    assert!(
+        harness.state.staging[&Namespace::DEFAULT].has_pending_validation(),
+        "its checks take more than one entry"
+    );
     let mut submit = Harness::empty().submission("large", &Graph::default(), &[]);
     submit.graph = Payload::Staged(digest);
     let mut restored = UncheckedHarness::new(1);
@@ -301,7 +318,7 @@ fn graph_validation_resumes_from_a_snapshot() {
             break;
         }
     }
-    let run = harness.state.find_run(&RunId::new("large"));
+    let run = harness.state.within_default().find_run(&RunId::new("large"));
     assert_eq!(run.map(|run| graph::encode(run.graph()) == bytes), Some(true));
 }
 
@@ -319,7 +336,7 @@ fn an_invalid_staged_graph_is_refused_and_discarded() {
         panic!("{replies:?}")
     };
     assert!(reason.contains("has the same name as another"), "{reason}");
-    assert!(harness.state.staging.payloads.is_empty());
+    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 
 use super::builder::{graph, stub, task};
@@ -63,7 +64,14 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
             let total = bytes.len() as u64;
             for (number, chunk) in bytes.chunks(20).enumerate() {
                 let (offset, bytes) = (number as u64 * 20, chunk.to_vec());
-                entries.push(vec![Command::Stage { part, digest, offset, total, bytes }]);
+                entries.push(vec![Command::Stage {
+                    namespace: Namespace::DEFAULT,
+                    part,
+                    digest,
+                    offset,
+                    total,
+                    bytes,
+                }]);
             }
             submit.graph = Payload::Staged(digest);
         }

@@ -4,6 +4,7 @@ use dagmar_common::context::{ExecutorConfig, ParentRun, RunContext, RunDeploymen
 use dagmar_common::graph::{Graph, PollPolicy, StepArgument, Wait};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus};
 use dagmar_common::time::Span;
 
@@ -240,7 +241,12 @@ fn a_parent_learns_of_a_child_that_ended_after_the_backup() {
     let link = child_request(&harness, parent).unwrap().parent;
     submit_child(&mut harness, &graph(&[wait("w", Wait::Duration(MINUTE))]), &link).unwrap();
     for state in [&mut harness.state, &mut harness.replica] {
-        state.mark_archived_after_backup(&RunId::new("run-2"), 0, RunStatus::Succeeded);
+        state.mark_archived_after_backup(
+            &Namespace::DEFAULT,
+            &RunId::new("run-2"),
+            0,
+            RunStatus::Succeeded,
+        );
     }
     harness.restart_worker(4);
     assert_eq!(harness.run_result(parent), "run ✓");

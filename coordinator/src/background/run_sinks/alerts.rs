@@ -9,11 +9,12 @@ use dagmar_common::alert::AlertSubject;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Term;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::alerts::{Alerts, PendingAlert, Recipient};
 use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
-use dagmar_integrations::destinations::{Destination, SinkKind};
+use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_integrations::sinks::{RunSink, notifier};
 
 use super::RunSinks;
@@ -76,6 +77,7 @@ impl LocalAlerts {
 pub struct AlertDispatcher {
     driver: DriverHandle,
     sinks: RunSinks,
+    sinks_by_namespace: BTreeMap<Namespace, RunSinks>,
     /// The term in which this coordinator leads, or zero. Deliveries of other terms are obsolete.
     leading_term: Arc<AtomicU64>,
     /// The number of the last delivery that was queued in that term.
@@ -84,7 +86,13 @@ pub struct AlertDispatcher {
 
 impl AlertDispatcher {
     pub fn new(driver: DriverHandle, sinks: RunSinks) -> Self {
-        AlertDispatcher { driver, sinks, leading_term: Arc::default(), queued: 0 }
+        AlertDispatcher {
+            driver,
+            sinks,
+            sinks_by_namespace: BTreeMap::new(),
+            leading_term: Arc::default(),
+            queued: 0,
+        }
     }
 
     /// Queues what is new after an entry of this leader's own term, when the outbox is up to date.
@@ -102,12 +110,14 @@ impl AlertDispatcher {
         self.leading_term.store(0, Ordering::Relaxed);
     }
 
-    fn dispatch(&self, term: Term, pending: PendingAlert) {
-        let run = pending.alert.run().cloned();
-        if run.as_ref().is_some_and(|run| self.sinks.quarantine.contains(run)) {
+    fn dispatch(&mut self, term: Term, pending: PendingAlert) {
+        let (namespace, run) = (&pending.alert.namespace, pending.alert.run().cloned());
+        if run.as_ref().is_some_and(|run| self.sinks.quarantine.contains(namespace, run)) {
             return;
         }
-        let (key, sink) = match self.destination(&pending) {
+        let sinks = self.sinks_by_namespace.entry(namespace.clone());
+        let sinks = sinks.or_insert_with(|| self.sinks.for_namespace(namespace)).clone();
+        let (key, sink) = match self.destination(&sinks.destinations, &pending) {
             Some(Destination { sink, identity, shared_host }) => {
                 (QueueKey { dedicated: identity, shared: shared_host }, Some(sink))
             }
@@ -127,12 +137,15 @@ impl AlertDispatcher {
             }
             Ok(())
         };
-        self.sinks.queues.push(key, Delivery::until_done(run, Box::new(attempt)));
+        sinks.queues.push(key, Delivery::until_done(run, Box::new(attempt)));
     }
 
     /// Applies the operator's current rules, which may differ from those at the submission.
-    fn destination(&self, pending: &PendingAlert) -> Option<Destination> {
-        let destinations = &self.sinks.destinations;
+    fn destination(
+        &self,
+        destinations: &Destinations,
+        pending: &PendingAlert,
+    ) -> Option<Destination> {
         let selected = match &pending.recipient {
             Recipient::Operator => {
                 self.report(pending);

@@ -76,7 +76,7 @@ impl ClusterBlobs {
     pub(super) fn check_lease(&self, caller: &Caller, fence: Fence) -> Result<(), Error> {
         let holder = self.driver.as_ref().map(|driver| {
             let holder = move |state: &State| Some(state.worker(state.lease(fence)?.worker)?.id);
-            block_in_place(|| driver.read(holder))
+            block_in_place(|| driver.cluster().read(holder))
         });
         if holder.transpose()?.flatten().is_some_and(|worker| caller.is_worker(worker)) {
             return Ok(());

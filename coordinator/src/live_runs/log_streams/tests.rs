@@ -66,7 +66,9 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
                     reads.fetch_add(1, Ordering::SeqCst);
                     read(&state, &RunningTrials::default);
                 }
-                DriverInput::CopyRuns(runs, callback) => callback(state.clone_runs(&runs)),
+                DriverInput::CopyRuns(namespace, runs, callback) => {
+                    callback(state.clone_runs(&namespace, &runs))
+                }
                 DriverInput::Watch(_, events, _) => watchers.push(events),
                 _ => {}
             }

@@ -13,7 +13,6 @@ use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::effect::{Effect, Reply};
-use dagmar_coordinator_core::query::DecisionKind;
 use dagmar_daemon::clock;
 use dagmar_member::{HaltReason, Member, MemberOutput, StreamEvent};
 use dagmar_replica::{OutgoingMessage, RaftRole};
@@ -24,10 +23,8 @@ use self::instruments::Instruments;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::auth::view::PublishedAccess;
-use crate::background::child_runs::ChildRuns;
-use crate::background::condition_evaluator::Evaluator;
+use crate::background::leader_tasks::{LeaderTask, TaskQueue};
 use crate::background::run_sinks::AlertDispatcher;
-use crate::history::archiver::Archiver;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{Consistency, DriverInput, StateRead, WatchFilter};
@@ -65,11 +62,8 @@ pub struct DriverParts<L> {
     pub access: PublishedAccess,
     pub disk: DiskThread,
     pub snapshots: SnapshotWriter,
-    /// Archives ended runs; None if the owner of the coordinator does that.
-    pub archiver: Option<Archiver>,
-    pub evaluator: Evaluator,
+    pub tasks: Box<dyn TaskQueue>,
     pub alerts: AlertDispatcher,
-    pub child_runs: ChildRuns,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,
@@ -148,9 +142,7 @@ impl<L: WorkerTransport> Driver<L> {
             self.parts.member.set_levels(peers.roster.levels());
         }
         while let Some(output) = self.parts.member.next_output(clock::now()) {
-            if !self.is_quarantined(&output) {
-                self.handle_output(output)?;
-            }
+            self.handle_output(output)?;
         }
         let DriverParts { member, peers, .. } = &mut self.parts;
         if let Some(peers) = peers {
@@ -160,16 +152,15 @@ impl<L: WorkerTransport> Driver<L> {
         Ok(())
     }
 
-    /// Whether an output is work for a quarantined run. The state keeps such work open, and asks
-    /// each new leader for it again.
-    fn is_quarantined(&self, output: &MemberOutput<Sender<Reply>, StateRead>) -> bool {
-        let run = match output {
-            MemberOutput::Archive { run } => *run,
-            MemberOutput::Decide(request) => request.run,
-            _ => return false,
-        };
-        let run = self.parts.member.state().run(run);
-        run.is_some_and(|run| self.parts.quarantine.contains(run.run_id()))
+    /// The tasks of a quarantined run stay open.
+    fn enqueue(&mut self, task: LeaderTask) -> Result<(), DriverError> {
+        let DriverParts { member, tasks, quarantine, .. } = &mut self.parts;
+        match member.state().run(task.run()) {
+            Some(run) if !quarantine.contains(run.namespace(), run.run_id()) => {
+                tasks.enqueue(run.namespace(), task).map_err(DriverError::Thread)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Blocks for one input, then takes all that have arrived, so that they share the next entry.
@@ -213,7 +204,9 @@ impl<L: WorkerTransport> Driver<L> {
             }
             DriverInput::Inspect(inspect) => inspect(member.state(), &self.instruments.queue_clock),
             DriverInput::Freeze(callback) => callback(member.freeze()),
-            DriverInput::CopyRuns(runs, callback) => callback(member.clone_runs(&runs)),
+            DriverInput::CopyRuns(namespace, runs, callback) => {
+                callback(member.clone_runs(&namespace, &runs))
+            }
             DriverInput::Watch(filter, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {
@@ -255,19 +248,8 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts {
-            member,
-            access,
-            disk,
-            snapshots,
-            archiver,
-            evaluator,
-            alerts,
-            child_runs,
-            transport,
-            peers,
-            ..
-        } = &mut self.parts;
+        let DriverParts { member, access, disk, snapshots, alerts, transport, peers, .. } =
+            &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "writing to the log");
@@ -318,17 +300,8 @@ impl<L: WorkerTransport> Driver<L> {
             }
             MemberOutput::TruncateBefore(index) => disk.truncate_before(index),
             MemberOutput::Halt(reason) => return Err(DriverError::Halted(reason)),
-            MemberOutput::Archive { run } => {
-                if let Some(archiver) = archiver {
-                    archiver.archive(run);
-                }
-            }
-            MemberOutput::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {
-                child_runs.enqueue(&request).map_err(DriverError::Thread)?;
-            }
-            MemberOutput::Decide(request) => {
-                evaluator.enqueue(request).map_err(DriverError::Thread)?;
-            }
+            MemberOutput::Archive { run } => self.enqueue(LeaderTask::Archive(run))?,
+            MemberOutput::Decide(request) => self.enqueue(LeaderTask::Decide(request))?,
             MemberOutput::RoleChanged(role_state) => {
                 tracing::debug!(?role_state, "role changed");
                 self.instruments.on_role_changed(role_state, peers.as_ref().map(|it| &*it.roster));

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use dagmar_common::namespace::Namespace;
+
 use super::holds;
 use crate::deployment::{BackfillState, DeployedPipeline};
 use crate::state::State;
 use crate::state::run_quota::RunQuotaStatus;
 
 impl State {
-    pub(super) fn check_deployments(&self) -> Result<(), String> {
-        let all = &self.deployments;
+    pub(super) fn check_deployments(&self, namespace: &Namespace) -> Result<(), String> {
+        let all = &self.deployments[namespace];
         holds!(all.is_index_consistent(), "the index of deployed pipelines differs from the rows");
         let mut tickets = BTreeSet::new();
         for (name, pipeline) in all.iter() {
@@ -23,7 +25,9 @@ impl State {
                 holds!(tickets.insert(ticket), "ticket {ticket} was issued twice");
             }
         }
-        for (_, run) in self.runs.live().filter(|(_, run)| run.awaits_admission) {
+        for (_, run) in
+            self.runs.live().filter(|(_, run)| run.awaits_admission && run.namespace == *namespace)
+        {
             let deployment = run.context.fields.deployment.as_ref();
             let pipeline = deployment.and_then(|it| all.get(&it.pipeline));
             let is_queued = pipeline.is_some_and(|it| it.queued.contains_key(&run.number));

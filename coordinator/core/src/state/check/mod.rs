@@ -12,6 +12,7 @@ use dagmar_common::record::NodeStatus;
 use super::State;
 use super::lease::RECORDED_OUTCOMES_MAX;
 use super::node::NodeFlags;
+use super::request::Requests;
 use super::timer::TimerEvent;
 use crate::placement::WaitingRun;
 
@@ -30,9 +31,12 @@ impl State {
     pub fn check(&self) -> Result<(), String> {
         holds!(self.touched.is_empty(), "runs are marked as touched between entries");
         holds!(self.timers.is_order_consistent(), "the timer index differs from the rows");
-        holds!(self.requests.is_consistent(), "a request is not found by its id");
+        holds!(
+            self.requests.values().all(Requests::is_consistent),
+            "a request is not found by its id"
+        );
         self.check_runs()?;
-        self.check_deployments()?;
+        self.namespaces.names().try_for_each(|namespace| self.check_deployments(namespace))?;
         self.check_leases()?;
         for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             self.check_worker(number)
@@ -49,15 +53,18 @@ impl State {
     fn check_pools(&self) -> Result<(), String> {
         let mut holders: BTreeMap<_, BTreeSet<Fence>> = BTreeMap::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
-            if let Some(pool) = &self.scheduler.classes[lease.class as usize].pool {
-                holders.entry(pool).or_default().insert(fence);
+            let class = &self.scheduler.classes[lease.class as usize];
+            if let Some(pool) = &class.pool {
+                holders.entry((&class.namespace, pool)).or_default().insert(fence);
             }
         }
-        for (pool, usage) in &self.scheduler.pools.usage {
-            let leases = holders.remove(pool).unwrap_or_default();
-            holds!(usage.leases == leases, "the {pool} is held by {leases:?}, not as recorded");
-            let (used, limit) = (usage.used(), self.scheduler.pools.limit(pool));
-            holds!(used <= limit || usage.was_resized, "{used} of {limit} slots of the {pool}");
+        for (namespace, pools) in self.scheduler.pools.usage.iter() {
+            for (pool, usage) in pools {
+                let leases = holders.remove(&(namespace, pool)).unwrap_or_default();
+                holds!(usage.leases == leases, "the {pool} is held by {leases:?}, not as recorded");
+                let (used, limit) = (usage.used(), self.scheduler.pools.limit(namespace, pool));
+                holds!(used <= limit || usage.was_resized, "{used} of {limit} slots of the {pool}");
+            }
         }
         holds!(holders.is_empty(), "leases hold no slot: {holders:?}");
         Ok(())

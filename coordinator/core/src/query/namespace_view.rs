@@ -1,0 +1,78 @@
+//! The state as one namespace sees it.
+
+use dagmar_common::ids::{HistoryPosition, RequestId, RunId, RunNo};
+use dagmar_common::namespace::Namespace;
+
+use super::RunView;
+use crate::deployment::Deployments;
+use crate::state::archived::ArchivedRunSummary;
+use crate::state::{RunLocation, State};
+
+/// The only way to look anything up by a name that a user has chosen. A namespace that does not
+/// exist looks empty.
+#[derive(Clone, Copy)]
+pub struct NamespaceView<'a> {
+    pub(super) state: &'a State,
+    pub(super) namespace: &'a Namespace,
+}
+
+impl State {
+    pub fn within<'a>(&'a self, namespace: &'a Namespace) -> NamespaceView<'a> {
+        NamespaceView { state: self, namespace }
+    }
+
+    /// The only namespace of a local run.
+    pub fn within_default(&self) -> NamespaceView<'_> {
+        self.within(&Namespace::DEFAULT)
+    }
+}
+
+impl<'a> NamespaceView<'a> {
+    pub fn name(self) -> &'a Namespace {
+        self.namespace
+    }
+
+    pub fn run(self, run: RunNo) -> Option<RunView<'a>> {
+        self.state.run(run).filter(|run| run.namespace() == self.namespace)
+    }
+
+    /// The runs in the state, oldest first.
+    pub fn runs(self) -> impl DoubleEndedIterator<Item = RunView<'a>> {
+        self.state.runs().filter(move |run| run.namespace() == self.namespace)
+    }
+
+    /// Finds a run in the state by its id.
+    pub fn find_run(self, run: &RunId) -> Option<RunView<'a>> {
+        let NamespaceView { state, namespace } = self;
+        match state.runs.by_id[namespace].get(run)? {
+            RunLocation::Live(slot) => {
+                Some(RunView { state, run: state.runs.get(*slot), running: None })
+            }
+            RunLocation::Archived(_) => None,
+        }
+    }
+
+    /// Finds the summary of a run that was archived recently.
+    pub fn find_summary(self, run: &RunId) -> Option<&'a ArchivedRunSummary> {
+        let NamespaceView { state, namespace } = self;
+        match state.runs.by_id[namespace].get(run)? {
+            RunLocation::Live(_) => None,
+            RunLocation::Archived(row) => Some(state.runs.archived[namespace].summary(*row)),
+        }
+    }
+
+    /// An index of the history that was complete at this position has every run that left the
+    /// state.
+    pub fn history_position(self) -> HistoryPosition {
+        self.state.runs.archived[self.namespace].position
+    }
+
+    /// Whether a recent request with this id has been applied.
+    pub fn has_answered(self, request: RequestId) -> bool {
+        self.state.requests[self.namespace].log.get(&request).is_some()
+    }
+
+    pub fn deployments(self) -> &'a Deployments {
+        &self.state.deployments[self.namespace]
+    }
+}

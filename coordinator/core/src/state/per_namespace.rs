@@ -1,0 +1,63 @@
+//! A part of the state of which each namespace has its own.
+
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+
+use dagmar_common::namespace::Namespace;
+
+/// One `T` for each namespace, which is empty until it is first written. Whatever a user can name
+/// is inside such a `T`, so it cannot be looked up without a namespace.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PerNamespace<T> {
+    parts: BTreeMap<Namespace, T>,
+    empty: T,
+}
+
+impl<T> PerNamespace<T> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Namespace, &T)> {
+        self.parts.iter()
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&Namespace, &mut T)> {
+        self.parts.iter_mut()
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &T> {
+        self.parts.values()
+    }
+
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.parts.values_mut()
+    }
+
+    pub fn remove(&mut self, namespace: &Namespace) {
+        self.parts.remove(namespace);
+    }
+}
+
+impl<T: Default> PerNamespace<T> {
+    /// Copies each part for a snapshot.
+    pub fn freeze(&mut self, freeze: impl Fn(&mut T) -> T) -> Self {
+        self.parts.iter_mut().map(|(namespace, part)| (namespace.clone(), freeze(part))).collect()
+    }
+}
+
+impl<T: Default> FromIterator<(Namespace, T)> for PerNamespace<T> {
+    fn from_iter<I: IntoIterator<Item = (Namespace, T)>>(parts: I) -> Self {
+        PerNamespace { parts: parts.into_iter().collect(), empty: T::default() }
+    }
+}
+
+impl<T> Index<&Namespace> for PerNamespace<T> {
+    type Output = T;
+
+    fn index(&self, namespace: &Namespace) -> &T {
+        self.parts.get(namespace).unwrap_or(&self.empty)
+    }
+}
+
+impl<T: Default> IndexMut<&Namespace> for PerNamespace<T> {
+    fn index_mut(&mut self, namespace: &Namespace) -> &mut T {
+        self.parts.entry(namespace.clone()).or_default()
+    }
+}

@@ -1,0 +1,67 @@
+//! The thread that opens new namespaces, and passes the leader's tasks on to theirs. The driver
+//! cannot do that, because opening a namespace waits for the disk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::error::Error;
+use dagmar_common::namespace::Namespace;
+use dagmar_daemon::panics::isolated;
+
+use super::NamespaceRegistry;
+use crate::background::leader_tasks::{LeaderTask, TaskQueue};
+use crate::daemon::spawn_error;
+
+/// How often the thread looks for new namespaces, and retries what has failed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl TaskQueue for Sender<(Namespace, LeaderTask)> {
+    fn enqueue(&mut self, namespace: &Namespace, task: LeaderTask) -> io::Result<()> {
+        // The receiver is gone only if the daemon is stopping.
+        let _ = self.send((namespace.clone(), task));
+        Ok(())
+    }
+}
+
+/// Serves until the driver or the registry is gone.
+pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namespace, LeaderTask)>) {
+    let mut backlogs = BTreeMap::<Namespace, VecDeque<LeaderTask>>::new();
+    while let Some(registry) = registry.upgrade() {
+        let Ok(namespaces) = registry.existing() else { return };
+        for namespace in namespaces {
+            flush(&registry, &namespace, backlogs.entry(namespace.clone()).or_default());
+        }
+        let next_poll = Instant::now() + POLL_INTERVAL;
+        while Instant::now() < next_poll {
+            let (namespace, task) = match tasks.recv_deadline(next_poll) {
+                Ok(received) => received,
+                Err(RecvTimeoutError::Timeout) => break,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            let backlog = backlogs.entry(namespace.clone()).or_default();
+            backlog.push_back(task);
+            // Behind a task that has failed, it waits for the next poll.
+            if backlog.len() == 1 {
+                flush(&registry, &namespace, backlog);
+            }
+        }
+    }
+}
+
+fn flush(registry: &NamespaceRegistry, namespace: &Namespace, backlog: &mut VecDeque<LeaderTask>) {
+    let flushed: Result<(), Error> = isolated(|| {
+        let services = registry.open(namespace)?;
+        let mut threads = services.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(task) = backlog.front() {
+            threads.enqueue(namespace, task.clone()).map_err(|error| spawn_error(&error))?;
+            backlog.pop_front();
+        }
+        Ok(())
+    });
+    if let Err(error) = flushed {
+        tracing::error!(%namespace, "cannot serve the namespace, will retry: {error}");
+    }
+}

@@ -1,0 +1,171 @@
+//! A separate set of services for each namespace.
+//!
+//! A call is routed to one set, whose handlers have only that namespace's view of the state, its
+//! directory and its prefix of the store. So no handler needs to check who owns what it reads.
+
+mod dispatcher;
+mod services;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use crossbeam_channel::Receiver;
+use dagmar_common::error::Error;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceRefusal};
+use dagmar_daemon::spawn_thread;
+use dagmar_runs::Retention as _;
+pub use services::{ClusterResources, NamespaceServices};
+use tonic::service::Routes;
+use tower::ServiceExt as _;
+
+use crate::background::leader_tasks::LeaderTask;
+use crate::grpc::handlers::blocking;
+use crate::grpc::namespaces::refusal_error;
+use crate::live_runs::check_reply;
+use crate::raft::handle::DriverHandle;
+
+type OpenNamespaces = BTreeMap<Namespace, Arc<NamespaceServices>>;
+
+/// Its methods block, except for [`opened`](Self::opened); call them outside the async runtime.
+pub struct NamespaceRegistry {
+    resources: ClusterResources,
+    open: Mutex<OpenNamespaces>,
+    /// Held while a namespace opens, which must not delay the calls of the others.
+    opening: Mutex<()>,
+}
+
+impl NamespaceRegistry {
+    /// Opens `default` at once, and the others when they appear in the state or are first needed.
+    pub fn start(
+        resources: ClusterResources,
+        tasks: Receiver<(Namespace, LeaderTask)>,
+    ) -> Result<Arc<Self>, Error> {
+        let registry = Arc::new(NamespaceRegistry {
+            resources,
+            open: Mutex::default(),
+            opening: Mutex::default(),
+        });
+        registry.open(&Namespace::DEFAULT)?;
+        let weak = Arc::downgrade(&registry);
+        spawn_thread("namespaces", move || dispatcher::serve(&weak, &tasks))?;
+        Ok(registry)
+    }
+
+    /// Routes the calls of the services that each namespace has.
+    pub fn routes(self: &Arc<Self>) -> Routes {
+        let mut router = Routes::default().into_axum_router();
+        for service in services::SERVICE_NAMES {
+            router = router
+                .route(&format!("/{service}/{{*method}}"), any(route).with_state(self.clone()));
+        }
+        router.into()
+    }
+
+    pub fn opened(&self) -> OpenNamespaces {
+        self.lock().clone()
+    }
+
+    /// Removes a namespace unless it has finished runs, of which the state knows nothing. Its files
+    /// are left to [`delete_removed`](Self::delete_removed).
+    pub fn remove(&self, namespace: &Namespace) -> Result<(), Error> {
+        if namespace.is_default() {
+            return Err(refusal_error(namespace, NamespaceRefusal::IsDefault));
+        }
+        let (services, driver) = (self.open_if_exists(namespace)?, self.driver().within(namespace));
+        services.backend.block_submissions(&mut |_| {
+            // Live runs first, so that one that ends in between is found twice rather than missed.
+            if driver.read(|state| state.runs().next().is_some())?
+                || !services.history.is_empty()?
+            {
+                return Err(refusal_error(namespace, NamespaceRefusal::NotEmpty));
+            }
+            let (namespace, change) = (namespace.clone(), NamespaceChange::Remove);
+            check_reply(self.driver().propose(Command::Namespace { namespace, change })?)
+        })
+    }
+
+    /// Stops the services of removed namespaces, and deletes their files. The local directory goes
+    /// last, since it shows that there is something left to do.
+    pub fn delete_removed(&self) -> Result<(), Error> {
+        let ClusterResources { data_dir, store, runtime, .. } = &self.resources;
+        let removed =
+            self.driver().monotonic().read(|state| state.namespaces().removed().clone())?;
+        for namespace in removed {
+            self.lock().remove(&namespace);
+            let directory = namespace.directory(data_dir);
+            if !directory.exists() {
+                continue;
+            }
+            if let Some(shared) = store {
+                runtime.block_on(shared.store.remove_namespace(&namespace))?;
+            }
+            std::fs::remove_dir_all(&directory)
+                .map_err(|error| Error::storage("remove", &directory, &error))?;
+            tracing::info!(%namespace, "deleted the files of a removed namespace");
+        }
+        Ok(())
+    }
+
+    /// Deletes the copies of output from before `horizon` on this coordinator and the workers, as
+    /// far as the histories have it. A worker's log segments mix all namespaces.
+    pub fn expire_output(&self, horizon: WallTime) -> Result<(), Error> {
+        let mut until = horizon;
+        for namespace in self.existing()? {
+            until = until.min(self.open(&namespace)?.backend.output_archived_until(horizon)?);
+        }
+        self.resources.output.remove_before(until)
+    }
+
+    fn existing(&self) -> Result<Vec<Namespace>, Error> {
+        Ok(self.driver().monotonic().read(|state| state.namespaces().names().cloned().collect())?)
+    }
+
+    fn open_if_exists(&self, namespace: &Namespace) -> Result<Arc<NamespaceServices>, Error> {
+        let name = namespace.clone();
+        if self.driver().read(move |state| state.namespaces().get(&name).is_none())? {
+            return Err(refusal_error(namespace, NamespaceRefusal::NotFound));
+        }
+        self.open(namespace)
+    }
+
+    fn open(&self, namespace: &Namespace) -> Result<Arc<NamespaceServices>, Error> {
+        let _guard = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(services) = self.find(namespace) {
+            return Ok(services);
+        }
+        let services = Arc::new(self.resources.open(namespace)?);
+        self.lock().insert(namespace.clone(), services.clone());
+        Ok(services)
+    }
+
+    fn find(&self, namespace: &Namespace) -> Option<Arc<NamespaceServices>> {
+        self.lock().get(namespace).cloned()
+    }
+
+    fn driver(&self) -> &DriverHandle {
+        &self.resources.live.handle
+    }
+
+    fn lock(&self) -> MutexGuard<'_, OpenNamespaces> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Passes a call to the namespace for which it was authorized.
+async fn route(State(registry): State<Arc<NamespaceRegistry>>, request: Request) -> Response {
+    let namespace = request.extensions().get::<Namespace>().cloned().unwrap_or_default();
+    let services = match registry.find(&namespace) {
+        Some(services) => Ok(services),
+        None => blocking(&registry, move |registry| registry.open_if_exists(&namespace)).await,
+    };
+    match services {
+        Ok(services) => services.routes.clone().oneshot(request).await.into_response(),
+        Err(status) => status.into_http(),
+    }
+}

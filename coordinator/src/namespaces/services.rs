@@ -1,0 +1,164 @@
+//! Everything that a coordinator runs for one namespace.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use dagmar_api::RunService;
+use dagmar_common::error::Error;
+use dagmar_common::namespace::{Granted, Namespace};
+use dagmar_proto::v1;
+use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
+use dagmar_storage::files;
+use tokio::runtime::Handle;
+use tonic::service::Routes;
+
+use crate::ClusterBackend;
+use crate::background::leader_tasks::TaskThreads;
+use crate::background::object_poller::ObjectPoller;
+use crate::background::run_sinks::RunSinks;
+use crate::daemon::{is_leader, spawn_error};
+use crate::grpc::blobs::{ClusterBlobs, NamedStore};
+use crate::grpc::overview::OverviewGrpc;
+use crate::grpc::pipelines::PipelineGrpc;
+use crate::grpc::pools::PoolGrpc;
+use crate::grpc::runs::RunGrpc;
+use crate::history::store::SegmentStore;
+use crate::history::{ClusterHistory, HistoryConfig};
+use crate::live_runs::LiveRuns;
+use crate::pipelines::{Launcher, Pipelines};
+use crate::raft::backup::Backups;
+use crate::raft::peers::Roster;
+use crate::worker_logs::WorkerLogs;
+
+/// Finished runs are cached in addition to files, in 1/n of `--cache-size`.
+const HISTORY_CACHE_SHARE: u64 = 10;
+
+/// The gRPC services in [`NamespaceServices::routes`].
+pub(super) const SERVICE_NAMES: [&str; 7] = [
+    v1::run_service_server::SERVICE_NAME,
+    v1::diagram_service_server::SERVICE_NAME,
+    v1::step_service_server::SERVICE_NAME,
+    v1::overview_service_server::SERVICE_NAME,
+    v1::pipeline_service_server::SERVICE_NAME,
+    v1::pool_service_server::SERVICE_NAME,
+    v1::blob_service_server::SERVICE_NAME,
+];
+
+/// What the namespaces of a coordinator share, and from which each gets its part.
+pub struct ClusterResources {
+    pub data_dir: PathBuf,
+    pub store: Option<NamedStore>,
+    pub runtime: Handle,
+    pub live: LiveRuns,
+    /// None for a coordinator without peers.
+    pub roster: Option<Arc<Roster>>,
+    pub output: Arc<WorkerLogs>,
+    pub backups: Option<Arc<Backups>>,
+    pub run_sinks: RunSinks,
+    pub allowed_inputs: Vec<Granted<WatchedPrefix>>,
+    /// For the default namespace only.
+    pub allows_any_input: bool,
+}
+
+/// Dropping this stops the threads of the namespace.
+pub struct NamespaceServices {
+    pub backend: ClusterBackend,
+    pub history: ClusterHistory,
+    pub pipelines: Arc<Pipelines>,
+    pub(super) routes: Router,
+    pub(super) tasks: Mutex<TaskThreads>,
+    _launcher: Launcher,
+}
+
+impl ClusterResources {
+    pub(super) fn open(&self, namespace: &Namespace) -> Result<NamespaceServices, Error> {
+        let ClusterResources { runtime, roster, output, backups, .. } = self;
+        let live = self.live.within(namespace);
+        let (driver, data_dir) = (live.scoped(), &namespace.directory(&self.data_dir));
+        files::create_dir_all(data_dir)?;
+        let shared = self
+            .store
+            .clone()
+            .map(|root| NamedStore { store: root.store.for_namespace(namespace), ..root });
+        let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
+        let history = ClusterHistory::start(HistoryConfig {
+            data_dir,
+            store: segment_store(durable, data_dir, runtime)?,
+            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
+            logs: output.clone(),
+            driver: driver.clone(),
+            is_leader: is_leader(roster.clone()),
+        })?;
+        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime)?;
+        let run_sinks =
+            self.run_sinks.for_namespace(namespace).with_stores(blobs.locator(), output.clone());
+        let destinations = run_sinks.destinations().clone();
+        let backend = ClusterBackend::new(
+            live.clone(),
+            history.clone(),
+            blobs.clone(),
+            output.clone(),
+            backups.clone(),
+            destinations.clone(),
+        );
+        let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
+
+        let objects =
+            ObjectPoller::start(driver.clone(), roster.clone(), self.allowed_prefixes(namespace))?;
+        let (wake, woken) = crossbeam_channel::bounded(1);
+        let pipelines = Arc::new(Pipelines {
+            driver: driver.clone(),
+            runs: runs.clone(),
+            blobs: blobs.clone(),
+            destinations,
+            objects,
+            wake,
+            launch_errors: Default::default(),
+        });
+        let _launcher =
+            Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
+                .map_err(|error| spawn_error(&error))?;
+        let tasks =
+            TaskThreads::new(driver.clone(), Arc::new(blobs.clone()), Some(pipelines.clone()))
+                .with_archiver(history.clone(), run_sinks)
+                .map_err(|error| spawn_error(&error))?;
+
+        let routes = Routes::new(RunGrpc::server(runs.clone()))
+            .add_service(RunGrpc::diagram_server(runs.clone()))
+            .add_service(RunGrpc::step_server(runs))
+            .add_service(OverviewGrpc::server(backend.clone(), Some(pipelines.clone())))
+            .add_service(PipelineGrpc::server(pipelines.clone()))
+            .add_service(PoolGrpc::server(Arc::new(live)))
+            .add_service(blobs.with_leases(driver).server())
+            .prepare()
+            .into_axum_router();
+        Ok(NamespaceServices {
+            backend,
+            history,
+            pipelines,
+            routes,
+            tasks: tasks.into(),
+            _launcher,
+        })
+    }
+
+    fn allowed_prefixes(&self, namespace: &Namespace) -> AllowedPrefixes {
+        if self.allows_any_input && namespace.is_default() {
+            return AllowedPrefixes::Any;
+        }
+        let granted = self.allowed_inputs.iter().filter_map(|prefix| prefix.to(namespace));
+        AllowedPrefixes::Below(granted.cloned().collect())
+    }
+}
+
+/// The shared store if there is one, which takes over the runs that ended without it.
+fn segment_store(
+    shared: Option<&NamedStore>,
+    data_dir: &Path,
+    runtime: &Handle,
+) -> Result<SegmentStore, Error> {
+    let Some(shared) = shared else { return SegmentStore::local(data_dir, runtime.clone()) };
+    let store = SegmentStore::new(shared.store.clone(), runtime.clone());
+    store.take_over(data_dir).map(|()| store)
+}
