@@ -157,7 +157,11 @@ impl Authorizer {
         let attempt = self.read_attempt(request)?;
         request.extensions_mut().insert(attempt.namespace.clone());
         let decision = self.decide(&attempt).await;
-        if let Ok(caller) = decision.clone().or_else(|_| attempt.identify(&self.members.view())) {
+        let known = decision.clone().ok().or_else(|| {
+            let view = self.members.view();
+            attempt.identify(&view).ok().or_else(|| view.holder_of(&attempt.credential))
+        });
+        if let Some(caller) = known {
             request.extensions_mut().insert(caller);
         }
         let caller = decision?;

@@ -100,6 +100,20 @@ impl AccessView {
         Ok(Caller::Member(Arc::new(identity)))
     }
 
+    /// Who has presented a credential, even an expired or revoked one. The result has no rights: it
+    /// is for the record of a refusal.
+    pub fn holder_of(&self, credential: &Credential) -> Option<Caller> {
+        let name = match credential {
+            Credential::Certificate { holder, .. } => &holder.name,
+            Credential::ApiToken { id, .. } => {
+                &self.members.member(self.members.token(*id)?.member)?.name
+            }
+            Credential::None | Credential::LocalToken | Credential::LocalUrl => return None,
+        };
+        let named = Identity::unlisted(name, Role::Viewer, Credential::None);
+        Some(Caller::Member(Arc::new(Identity { grants: Grants::default(), ..named })))
+    }
+
     /// Whether the holder of a certificate is known to be revoked.
     pub fn is_revoked(&self, holder: &MemberName) -> bool {
         self.row_of(holder) == Err(MemberRefusal::CallerRevoked)

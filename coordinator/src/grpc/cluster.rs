@@ -262,14 +262,20 @@ fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
     opened
 }
 
+/// Counts only the runs and the workers of the caller's namespaces.
 fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
-    let runs = state.runs().filter(|run| run.status() == RunStatus::Running);
+    let visible: Vec<_> = state.namespaces().names().filter(|it| caller.reaches(it)).collect();
+    let runs = state
+        .runs()
+        .filter(|run| run.status() == RunStatus::Running && caller.reaches(run.namespace()));
     let mut status = v1::GetStatusResponse {
         log_index: state.last_applied().0,
         live_run_count: runs.count() as u64,
         ..v1::GetStatusResponse::default()
     };
-    for worker in state.workers() {
+    for worker in
+        state.workers().filter(|worker| visible.iter().any(|it| worker.namespaces.contains(it)))
+    {
         status.ready_worker_count += u32::from(worker.ready_session.is_some());
         status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
         status.lease_count += u64::from(worker.leases);

@@ -29,7 +29,7 @@ own          other        audit
 
 /// The services that are not about the contents of one namespace.
 const CLUSTER_SERVICES: [&str; 8] =
-    ["Access", "Audit", "Cluster", "Namespace", "Peer", "Sso", "Worker", "WorkerAdmin"];
+    ["Access", "Audit", "Cluster", "Namespace", "Peer", "Login", "Worker", "WorkerAdmin"];
 /// The methods of the other services that describe only the caller or the cluster.
 const CLUSTER_METHODS: [&str; 3] = ["GetCaller", "GetSession", "GetStore"];
 /// How the names of methods start that change nothing.
@@ -111,7 +111,7 @@ fn every_method_admits_exactly_its_callers() {
         if is_change && own.contains('A') && service != "Blob" {
             assert!(rule.audited, "{name} is not audited");
             let is_about_credentials =
-                service == "Sso" || ["Join", "RenewCertificate"].contains(&method);
+                service == "Login" || ["Join", "RenewCertificate"].contains(&method);
             assert!(
                 is_about_credentials || !own.contains(['n', 'v', 'V', 'w', 'W']),
                 "{name}: {own}"

@@ -1,5 +1,7 @@
 //! Members have the names and the roles that admins give them.
 
+use std::fs::File;
+
 use serde_json::{Value as Json, json};
 
 use crate::support::cluster::{Cluster, IDLE_PIPELINE};
@@ -111,26 +113,28 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
     let token = succeed(&cluster, "token create worker --uses 9 --label zone=a --quiet");
     cluster.project.write(".join", &token);
     let start = |name: &str, label: &str| {
-        let data = format!(".{name}");
-        cluster.spawn_worker(&[
-            "--data",
-            &data,
-            "--name",
-            name,
-            "--label",
-            label,
-            "--token-file",
-            ".join",
-        ])
+        let (address, user) = (&cluster.address, rustix::process::geteuid().as_raw());
+        let line = format!(
+            "worker --join {address} --token-file .join --task-user {user} --data .{name} \
+             --name {name} --label {label}"
+        );
+        let mut command = cluster.project.command(&Vec::from_iter(line.split_whitespace()));
+        command.stderr(File::create(cluster.project.path(&format!("{name}.log"))).unwrap());
+        RunningCommand::start(command)
     };
-    assert_refused(start("liar", "zone=b").wait(), "does not allow the label zone=b");
-    let [stolen, _honest] = ["stolen", "honest"].map(|name| {
+    let wait_for_log = |name: &str, text: &str| {
+        wait_until(text, || cluster.project.read(&format!("{name}.log")).find(text));
+    };
+    let _liar = start("liar", "zone=b");
+    wait_for_log("liar", "does not allow the label zone=b");
+    let _workers = ["stolen", "honest"].map(|name| {
         let worker = start(name, "zone=a");
         wait_until("it has joined", || succeed(&cluster, "worker ls").find(name));
         worker
     });
     succeed(&cluster, "token revoke --worker stolen");
-    assert_refused(stolen.wait(), "you were removed");
-    assert_refused(start("fresh", "zone=a").wait(), "the token was revoked");
+    wait_for_log("stolen", "you were removed");
+    start("fresh", "zone=a").wait();
+    wait_for_log("fresh", "the token was revoked");
     succeed(&cluster, "run");
 }

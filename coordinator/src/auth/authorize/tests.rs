@@ -203,7 +203,9 @@ async fn only_coordinators_call_on_behalf_of_others() {
     assert_ne!(address, origin(&first).2);
     it.assert_refuses(forward(&Extensions::new(), Role::Peer), "no certificate or token").await;
     it.revoke("anna");
-    it.assert_refuses(forward(&second, Role::Peer), "you were removed").await;
+    let mut revoked = forward(&second, Role::Peer).body(HttpBody::empty()).unwrap();
+    assert!(it.authorizer.admit(&mut revoked).await.is_err());
+    assert_eq!(Caller::of(revoked.extensions()).submitter().name, "anna", "for the audit log");
 }
 
 #[tokio::test]
