@@ -27,6 +27,7 @@ const FILES: &[&str] = &[
     "dagmar/v1/blob.proto",
     "dagmar/v1/access.proto",
     "dagmar/v1/cluster.proto",
+    "dagmar/v1/audit.proto",
     "dagmar/v1/peer.proto",
     "dagmar/v1/web.proto",
     "dagmar/v1/login.proto",

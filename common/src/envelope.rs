@@ -65,6 +65,8 @@ pub enum EnvelopeKind {
     ArchiveListing = 31,
     /// A run in the index of a history.
     IndexedRun = 32,
+    /// Records of the audit log.
+    AuditSegment = 33,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

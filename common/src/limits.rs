@@ -111,6 +111,8 @@ pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
 
 /// One entry of the log; what does not fit goes into the next one.
 pub const ENTRY_BYTES_MAX: usize = 128 << 10;
+/// Audit records that wait for the store; further refusals are only counted.
+pub const AUDIT_BACKLOG_MAX: u32 = 50_000;
 /// Units of change in one entry; the rest waits on the agenda for the next entry.
 pub const ENTRY_UNITS_MAX: u32 = 4_096;
 /// Edges that count as one unit of change.

@@ -1,5 +1,6 @@
 //! The coordinator: the log, the driver and the services around the sans-I/O cores.
 
+mod audit;
 pub mod auth;
 mod backend;
 pub mod background;

@@ -1,5 +1,6 @@
 //! The wire protocol: generated messages and services, and their conversion to and from our types.
 
+pub mod audit;
 pub mod convert;
 pub mod json;
 pub mod rules;

@@ -13,6 +13,7 @@ use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::Coordinator;
 use serde_json::{Value as Json, json};
 
+use super::audit::{self, AuditArguments};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
@@ -65,6 +66,8 @@ pub enum ClusterAction {
         #[arg(long, value_name = "ADDRESS")]
         by: Option<String>,
     },
+    /// Show who changed what, and who was refused
+    Audit(AuditArguments),
     /// Back up all live runs to a file for `coordinator restore`
     Backup {
         /// Backup file to create
@@ -121,6 +124,7 @@ pub fn execute(
         ClusterAction::Replace { old, by } => {
             print_line(replace(&client, &members, old, by.as_deref())?)?;
         }
+        ClusterAction::Audit(arguments) => return audit::execute(session, &client, arguments),
         ClusterAction::Backup { file } => {
             let write_error = |error| Error::storage("write", file, &error);
             // The parameters of runs may be secret.

@@ -2,6 +2,7 @@
 
 mod access;
 mod approve;
+mod audit;
 mod backfill;
 mod cancel;
 mod catalog;

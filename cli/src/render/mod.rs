@@ -1,6 +1,7 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
 mod artifacts;
+pub mod audit;
 pub mod backfills;
 pub mod cache_report;
 pub mod catalog;

@@ -1,6 +1,7 @@
 //! The client of a coordinator, or of the socket of the process that owns a local run.
 
 mod access;
+mod audit;
 mod blobs;
 mod cluster;
 mod follow;

@@ -14,6 +14,7 @@ use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::Enforcement;
 
+use crate::audit::AuditRecord;
 use crate::deployment::PipelineChange;
 use crate::members::MemberChange;
 use crate::namespaces::NamespaceChange;
@@ -128,6 +129,15 @@ pub enum Command {
         node: u32,
         ticket: u64,
         decision: NodeDecision,
+    },
+    /// Records the call that proposed the preceding command of the same entry. The reply is
+    /// `Dropped`, and nothing is recorded, unless that command took effect.
+    AuditChange(Box<AuditRecord>),
+    /// Records calls that changed nothing in the state.
+    Audit(Vec<AuditRecord>),
+    /// The store has the audit records before this position.
+    AuditStored {
+        position: u64,
     },
     /// An alert has been delivered to one recipient or given up, and leaves the outbox.
     AlertDone {
@@ -314,6 +324,7 @@ impl Command {
                 | Command::TestOnly
                 | Command::WorkerSuspended { .. }
                 | Command::AlertDone { .. }
+                | Command::AuditStored { .. }
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
@@ -358,6 +369,8 @@ impl Command {
                     ..
                 } => payload.estimated_size(),
                 Command::Decided { .. } => 0,
+                Command::AuditChange(record) => record.estimated_size(),
+                Command::Audit(records) => records.iter().map(AuditRecord::estimated_size).sum(),
             }
     }
 }

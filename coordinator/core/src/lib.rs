@@ -2,6 +2,7 @@
 
 pub mod alerts;
 mod apply;
+pub mod audit;
 pub mod command;
 pub mod deployment;
 pub mod effect;

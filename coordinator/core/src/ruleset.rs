@@ -151,6 +151,7 @@ constants! {
     36 archived_summaries: u32 = limits::ARCHIVED_SUMMARIES_MAX, baseline 10_000;
     /// The due runs that upstream successes leave in a pipeline without partitions.
     37 due_successes: u32 = 1_000, baseline 1_000;
+    38 audit_backlog: u32 = limits::AUDIT_BACKLOG_MAX, baseline 50_000;
 }
 
 impl Ruleset {

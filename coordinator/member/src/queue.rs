@@ -26,6 +26,13 @@ pub struct QueuedBatch<T> {
     pub tickets: Vec<Option<T>>,
 }
 
+impl<T> Proposal<T> {
+    /// Whether it refers to the proposal before it, from which it must not be separated.
+    fn is_attached(&self) -> bool {
+        matches!(self.command, Command::AuditChange(_))
+    }
+}
+
 impl<T> ProposalQueue<T> {
     pub fn new() -> Self {
         ProposalQueue { waiting: VecDeque::new(), chunks: VecDeque::new() }
@@ -67,7 +74,7 @@ impl<T> ProposalQueue<T> {
         let mut bytes = 0;
         while let Some(proposal) = self.waiting.front() {
             bytes += proposal.command.estimated_size();
-            if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() {
+            if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() && !proposal.is_attached() {
                 return batch;
             }
             batch.push(self.waiting.pop_front());
@@ -83,7 +90,13 @@ impl<T> ProposalQueue<T> {
 
     /// Removes the commands that need a level above `level`, and returns their tickets.
     pub fn remove_unsupported(&mut self, level: u32) -> Vec<T> {
-        let is_supported = |proposal: &Proposal<T>| proposal.command.level() <= level;
+        let mut keeps_last = true;
+        let is_supported = |proposal: &Proposal<T>| {
+            if !proposal.is_attached() {
+                keeps_last = proposal.command.level() <= level;
+            }
+            keeps_last
+        };
         let (supported, unsupported): (_, VecDeque<_>) =
             self.waiting.drain(..).partition(is_supported);
         self.waiting = supported;
@@ -145,6 +158,17 @@ mod tests {
         assert_eq!(take_batch(&mut queue), [2, 3, 0]);
         assert_eq!(take_batch(&mut queue), [1]);
         assert!(queue.is_empty() && take_batch(&mut queue).is_empty());
+    }
+
+    #[test]
+    fn an_audit_record_stays_with_its_change() {
+        let record = || Command::AuditChange(Box::default());
+        let fitting = ENTRY_BYTES_MAX / Command::Continue.estimated_size();
+        let mut commands = vec![Command::Continue; fitting];
+        commands.extend([record(), Command::Continue, Command::TestOnly, record()]);
+        let mut queue = queue(commands);
+        assert_eq!(take_batch(&mut queue).last(), Some(&fitting));
+        assert_eq!(queue.remove_unsupported(1), [fitting + 2, fitting + 3]);
     }
 
     #[test]

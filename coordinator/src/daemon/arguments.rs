@@ -60,6 +60,9 @@ pub struct CoordinatorArguments {
     /// Remove finished runs and their logs after this time, such as 30d [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
     pub keep_runs: Option<Span>,
+    /// Remove records of the audit log after this time, such as 365d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
+    pub keep_audit: Option<Span>,
     /// Store for code snapshots and artifacts [default: a directory in --data]
     ///
     /// One of s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY or

@@ -6,13 +6,15 @@ use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::{MalformedMessage, to_status};
 use tonic::Status;
 
+use crate::raft::audit_scope::AuditScope;
+
 /// Runs `work` on the blocking pool.
 pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
     let state = state.clone();
-    match tokio::task::spawn_blocking(move || work(&state)).await {
+    match tokio::task::spawn_blocking(AuditScope::inherit(move || work(&state))).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
         Err(_) => Err(to_status(&Error::new(Code::Internal, "the request handler panicked"))),
     }

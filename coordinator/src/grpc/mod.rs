@@ -1,6 +1,7 @@
 //! The gRPC services, and the connections that carry them: limits, deadlines and forwarding.
 
 pub(crate) mod access;
+pub(crate) mod audit;
 pub mod blobs;
 pub(crate) mod checkpoints;
 pub(crate) mod cluster;

@@ -31,7 +31,7 @@ use crate::auth::caller::Caller;
 use crate::grpc::submit_yaml;
 
 /// The largest submission, graph included; the transport refuses larger ones.
-pub(super) const REQUEST_BYTES_MAX: usize = 512 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;

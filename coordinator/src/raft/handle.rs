@@ -20,6 +20,7 @@ use dagmar_replica::SnapshotMeta;
 
 use crate::auth::view::PublishedAccess;
 use crate::quarantine::Quarantine;
+use crate::raft::audit_scope::AuditScope;
 use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
 
@@ -200,9 +201,7 @@ impl DriverHandle {
 
     /// Proposes a command and waits until it is durable and applied.
     pub fn propose(&self, command: Command) -> Result<Reply, DriverStopped> {
-        let (reply_to, reply) = bounded(1);
-        self.send(DriverInput::Propose(vec![Proposal { command, reply_to: Some(reply_to) }]))?;
-        reply.recv().map_err(|_| DriverStopped)
+        self.propose_all(vec![command])?.pop().ok_or(DriverStopped)
     }
 
     /// Like [`propose`](Self::propose), but repeats a command that a change of leader dropped. The
@@ -221,7 +220,22 @@ impl DriverHandle {
     }
 
     /// Proposes many commands at once, in order, so that they share entries of the log.
-    pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
+    /// The first change of an audited call takes the call's record along.
+    pub fn propose_all(&self, mut commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
+        let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
+        let scope = AuditScope::current().filter(|_| is_change);
+        let Some((record, scope)) = scope.and_then(|scope| Some((scope.command()?, scope))) else {
+            return self.commit(commands);
+        };
+        commands.insert(1, record);
+        let mut replies = self.commit(commands)?;
+        if replies.remove(1) == Reply::Done {
+            scope.mark_committed();
+        }
+        Ok(replies)
+    }
+
+    fn commit(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let mut replies = Vec::with_capacity(commands.len());
         let proposals = commands.into_iter().map(|command| {
             let (reply_to, reply) = bounded(1);

@@ -1,5 +1,6 @@
 //! The I/O around the replicated state machine: the driver loop, the log on disk, and the peers.
 
+pub(crate) mod audit_scope;
 pub mod backup;
 pub mod disk;
 pub mod driver;

@@ -16,6 +16,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
+pub(crate) use value::parse_message;
 
 use crate::POOL;
 use crate::convert::{from_status, to_status};
@@ -95,7 +96,7 @@ where
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
     let body = body.map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
-    let message = value::parse_message(method.input(), &body.to_bytes());
+    let message = parse_message(method.input(), &body.to_bytes());
     let message = message.map_err(|error| {
         usage_error(format!(
             "the request is not a valid {} in JSON: {error}",
@@ -127,7 +128,7 @@ where
 }
 
 /// Finds the method at a path such as `/dagmar.v1.RunService/ListRuns`.
-fn find_method(path: &str) -> Option<MethodDescriptor> {
+pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let service = POOL.as_ref()?.get_service_by_name(service)?;
     // Browsers and scripts cannot send a stream.

@@ -146,6 +146,15 @@ impl State {
                 self.alerts.remove(number);
                 Reply::Done
             }
+            Command::AuditChange(record) => self.audit.push_change(*record, out.replies.last()),
+            Command::Audit(records) => {
+                records.into_iter().for_each(|it| self.audit.push(it, self.ruleset.audit_backlog));
+                Reply::Done
+            }
+            Command::AuditStored { position } => {
+                self.audit.remove_before(position);
+                Reply::Done
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
@@ -124,6 +124,15 @@ impl State {
         let first = self.workers.rows.get(worker.0 as usize).map_or(0, |row| row.first_lease);
         let next = |fence: &Fence| self.leases.get(*fence).map(|lease| Fence(lease.next));
         std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
+    }
+
+    /// Whether a worker has a lease in the namespace. An expired one counts while its trial waits,
+    /// because its outcome is still accepted.
+    pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
+        // The worker's own list usually decides it.
+        let live = self.leases_of(worker).filter_map(|fence| self.leases.get(fence));
+        let mut leases = live.chain(self.leases.iter().map(|(_, lease)| lease));
+        leases.any(|it| it.worker == worker && self.runs.get(it.slot).namespace == *namespace)
     }
 
     /// Live leases of `exclusive` and `idempotent: false` trials.

@@ -38,6 +38,7 @@ use timer::Timers;
 use worker::{LeaderEpoch, Workers};
 
 use crate::alerts::Alerts;
+use crate::audit::AuditBacklog;
 use crate::deployment::Deployments;
 use crate::effect::mix_hash;
 use crate::members::MemberTable;
@@ -66,6 +67,7 @@ pub struct State {
     pub(crate) timers: Timers,
     pub(crate) requests: PerNamespace<Requests>,
     pub(crate) staging: PerNamespace<Staging>,
+    pub(crate) audit: AuditBacklog,
     pub(crate) scheduler: Scheduler,
     /// Shared with the threads that authenticate callers, and copied on each change.
     pub(crate) members: Arc<MemberTable>,
@@ -124,6 +126,7 @@ impl State {
             timers: Timers::new(),
             requests: PerNamespace::default(),
             staging: PerNamespace::default(),
+            audit: AuditBacklog::default(),
             scheduler: Scheduler::default(),
             members: Arc::default(),
             alerts: Alerts::default(),
@@ -138,6 +141,10 @@ impl State {
     /// old one, so each gets a new id. The lower half of the id is unchanged.
     pub fn scoped_worker_id(&self, worker: WorkerId) -> WorkerId {
         WorkerId(worker.0 ^ (self.cluster.0 >> 64 << 64))
+    }
+
+    pub fn audit(&self) -> &AuditBacklog {
+        &self.audit
     }
 
     pub fn log_time(&self) -> LogTime {

@@ -13,6 +13,7 @@ use dagmar_common::usage::{Enforcement, ResourceUsage};
 use super::basic_types::{encoded, fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::alerts::Alerts;
+use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
@@ -197,6 +198,7 @@ impl Pack for ItemsScope {
     }
 }
 
+encoded!(AuditBacklog);
 fields!(ItemRange { first, count, block, is_distinct, ended_at, result });
 fields!(MergeState { next, names });
 fields!(MergedValue { values, last, is_list });

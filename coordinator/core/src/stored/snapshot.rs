@@ -45,6 +45,7 @@ impl State {
             timers: self.timers.freeze(),
             requests: self.requests.freeze(Requests::freeze),
             staging: self.staging.freeze(|staging| staging.freeze()),
+            audit: self.audit.clone(),
             scheduler: self.scheduler.freeze(),
             members: self.members.clone(),
             alerts: self.alerts.clone(),
@@ -167,6 +168,7 @@ impl Pack for State {
         self.staging.pack(writer);
         self.scheduler.pack(writer);
         self.run_queue.pack(writer);
+        self.audit.pack(writer);
         self.ruleset.pack(writer);
         self.members.pack(writer);
         self.alerts.pack(writer);
@@ -194,6 +196,7 @@ impl Pack for State {
         state.staging = Pack::unpack(reader)?;
         state.scheduler = Pack::unpack(reader)?;
         state.run_queue = Pack::unpack(reader)?;
+        state.audit = Pack::unpack(reader)?;
         state.ruleset = Pack::unpack(reader)?;
         state.members = Arc::new(Pack::unpack(reader)?);
         state.alerts = Pack::unpack(reader)?;

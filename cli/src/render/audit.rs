@@ -1,0 +1,63 @@
+//! The table of audit records.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::error::shell_quote;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::time::WallTime;
+use dagmar_proto::convert::wall_time;
+use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
+
+use super::screen::Screen;
+use super::table::{Cell, Table};
+use super::text::escaped;
+
+pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["TIME", "CALLER", "FROM", "METHOD", "OUTCOME", "DETAILS"], &[]);
+    for record in records {
+        let (time, details) = (time(record).rfc3339_seconds(), details(record));
+        let cells =
+            [&time, &record.caller, &record.address, &record.method, outcome(record), &details];
+        let cell = |text: &str| Cell::plain(&escaped(non_empty(text).unwrap_or("-")));
+        table.row(cells.into_iter().map(cell).collect());
+    }
+    table.lines(screen)
+}
+
+pub fn json(record: &v1::AuditRecord) -> Json {
+    json!({
+        "id": record.id, "time": time(record).rfc3339(), "caller": non_empty(&record.caller),
+        "address": non_empty(&record.address), "namespace": non_empty(&record.namespace),
+        "method": non_empty(&record.method), "details": BTreeMap::from_iter(&record.details),
+        "outcome": outcome(record), "reason": non_empty(&record.reason), "count": record.count,
+    })
+}
+
+fn details(record: &v1::AuditRecord) -> String {
+    let mut parts = Vec::from_iter((record.count > 1).then(|| format!("{} calls", record.count)));
+    let namespace = non_empty(&record.namespace).filter(|it| *it != Namespace::DEFAULT.as_str());
+    parts.extend(namespace.map(|namespace| format!("namespace={namespace}")));
+    for (name, value) in BTreeMap::from_iter(&record.details) {
+        parts.push(format!("{name}={}", shell_quote(value)));
+    }
+    parts.extend(non_empty(&record.reason).map(|reason| format!("({reason})")));
+    parts.join(" ")
+}
+
+fn time(record: &v1::AuditRecord) -> WallTime {
+    record.time.as_ref().map(wall_time).unwrap_or_default()
+}
+
+fn outcome(record: &v1::AuditRecord) -> &'static str {
+    match record.outcome() {
+        v1::AuditOutcome::Succeeded => "succeeded",
+        v1::AuditOutcome::Denied => "denied",
+        v1::AuditOutcome::Failed => "failed",
+        v1::AuditOutcome::Unspecified => "unknown",
+    }
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}

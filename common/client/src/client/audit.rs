@@ -1,0 +1,34 @@
+//! Calls to `AuditService`.
+
+use dagmar_common::error::Error;
+use dagmar_proto::v1;
+use dagmar_proto::v1::audit_service_client::AuditServiceClient;
+
+use crate::Client;
+
+/// A full page of records with the longest details.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+impl Client {
+    /// Lists audit records, newest first. The page may be larger than a coordinator's limit.
+    pub fn audit_records(
+        &self,
+        mut request: v1::ListAuditRecordsRequest,
+    ) -> Result<v1::ListAuditRecordsResponse, Error> {
+        let mut all = v1::ListAuditRecordsResponse::default();
+        loop {
+            let mut service = AuditServiceClient::new(self.connection())
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let next = request.clone();
+            let page = self.call(|_| async move { service.list_audit_records(next).await })?;
+            request.page_size = request.page_size.saturating_sub(page.records.len() as u32);
+            request.page_token = page.next_page_token;
+            all.records.extend(page.records);
+            all.warnings.extend(page.warnings);
+            if request.page_size == 0 || request.page_token.is_empty() {
+                all.next_page_token = request.page_token;
+                return Ok(all);
+            }
+        }
+    }
+}

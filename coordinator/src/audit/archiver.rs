@@ -1,0 +1,91 @@
+//! The leader's job that moves audit records from the state to the store, and expires them there.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::Error;
+use dagmar_common::time::Span;
+use dagmar_coordinator_core::audit::AuditRecord;
+use dagmar_coordinator_core::command::Command;
+use dagmar_daemon::{clock, spawn_thread};
+use tokio::runtime::Handle;
+
+use super::segments::{AuditSegmentName, AuditSegments};
+use crate::live_runs::propose_durably;
+use crate::raft::handle::DriverHandle;
+use crate::raft::peers::{LeaderLocation, Roster};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+const SEGMENT_RECORDS: usize = 2_000;
+/// How often segments are closed and expired, unless the retention is shorter.
+const SWEEP_INTERVAL: Span = Span::from_secs(3_600);
+
+pub struct AuditArchiver {
+    pub driver: DriverHandle,
+    pub segments: AuditSegments,
+    pub retention: Option<Span>,
+    pub roster: Option<Arc<Roster>>,
+    pub runtime: Handle,
+}
+
+/// A small segment that the next one will include and replace, so that the store has few objects.
+struct OpenSegment {
+    name: AuditSegmentName,
+    records: Vec<AuditRecord>,
+}
+
+impl AuditArchiver {
+    pub fn start(self) -> Result<(), Error> {
+        spawn_thread("audit", move || self.serve()).map(drop)
+    }
+
+    fn serve(&self) {
+        let sweep_interval = self.retention.unwrap_or(SWEEP_INTERVAL).min(SWEEP_INTERVAL).as_std();
+        let (mut open, mut next_sweep, mut was_healthy) = (None, Instant::now(), true);
+        loop {
+            std::thread::sleep(INTERVAL);
+            if self.roster.as_ref().is_some_and(|it| it.leader() != LeaderLocation::Local) {
+                continue;
+            }
+            let mut result = self.store_backlog(&mut open);
+            if next_sweep <= Instant::now() {
+                (open, next_sweep) = (None, Instant::now() + sweep_interval);
+                result = result.and(self.expire());
+            }
+            if let (Err(error), true) = (&result, was_healthy) {
+                tracing::warn!("cannot update the audit log in the store; will retry: {error}");
+            }
+            was_healthy = result.is_ok();
+        }
+    }
+
+    fn store_backlog(&self, open: &mut Option<OpenSegment>) -> Result<(), Error> {
+        let (mut position, backlog) = self.driver.monotonic().read(|state| {
+            (state.audit().start(), Vec::from_iter(state.audit().records().cloned()))
+        })?;
+        for chunk in backlog.chunks(SEGMENT_RECORDS) {
+            let (replaced, earlier) = open.take().map(|it| (it.name, it.records)).unzip();
+            let mut records = earlier.unwrap_or_default();
+            records.extend(chunk.iter().map(|record| AuditRecord::clone(record)));
+            let name = self.runtime.block_on(self.segments.put(&records))?;
+            position += chunk.len() as u64;
+            if let Some(replaced) = replaced
+                && let Err(error) = self.runtime.block_on(self.segments.remove(replaced))
+            {
+                // A write-once store keeps both. Replacing this one too would make a third copy.
+                tracing::debug!("cannot remove a replaced audit segment: {error}");
+            } else if records.len() < SEGMENT_RECORDS {
+                *open = Some(OpenSegment { name, records });
+            }
+            propose_durably(&self.driver, &Command::AuditStored { position })?;
+        }
+        Ok(())
+    }
+
+    fn expire(&self) -> Result<(), Error> {
+        // A single clock that is ahead would expire everything.
+        let now = self.roster.as_deref().map_or_else(|| Some(clock::wall()), Roster::quorum_time);
+        let Some((now, retention)) = now.zip(self.retention) else { return Ok(()) };
+        self.runtime.block_on(self.segments.expire(now.minus(retention)))
+    }
+}

@@ -1,0 +1,124 @@
+//! Turns API calls into audit records.
+
+use std::hash::{BuildHasher, RandomState};
+
+use axum::Router;
+use axum::body::to_bytes;
+use axum::extract::{Request, State};
+use axum::http::Extensions;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::record::display::shorten;
+use dagmar_coordinator_core::audit::{AuditKey, AuditOutcome, AuditRecord};
+use dagmar_daemon::clock;
+use dagmar_proto::audit::AuditedRequest;
+use dagmar_proto::convert::{from_status, to_status};
+use dagmar_proto::rules::{MethodRule, Scope};
+use tonic::Status;
+
+use super::Outbox;
+use crate::auth::caller::{Caller, ClientAddress};
+use crate::grpc::runs::REQUEST_BYTES_MAX;
+use crate::raft::audit_scope::AuditScope;
+
+/// The holder of the coordinator's own token. No member can have this name.
+const LOCAL_CALLER: &str = "(local token)";
+const REASON_CHARS_MAX: usize = 256;
+
+/// The record of a request that has just arrived. Without a rule, its path is unknown.
+pub fn record_of(rule: Option<&MethodRule>, request: &Extensions) -> AuditRecord {
+    let time = clock::wall();
+    let address = request.get().map(|ClientAddress(address)| address.ip().to_canonical());
+    let is_namespaced = rule.is_some_and(|rule| rule.scope == Scope::Namespace);
+    AuditRecord {
+        key: AuditKey { time, nonce: RandomState::new().hash_one(time.0) },
+        caller: match Caller::of(request) {
+            Caller::Local => LOCAL_CALLER.to_owned(),
+            Caller::Member(member) => member.name.clone(),
+            Caller::Anonymous => String::new(),
+        },
+        address: address.map(|address| address.to_string()).unwrap_or_default(),
+        namespace: request.get::<Namespace>().filter(|_| is_namespaced).cloned(),
+        method: rule.and_then(|rule| rule.path.rsplit('/').next()).unwrap_or_default().to_owned(),
+        count: 1,
+        ..AuditRecord::default()
+    }
+}
+
+/// Records that a call ended with this error.
+pub async fn record_error(outbox: &Outbox, mut record: AuditRecord, error: &Error) {
+    (record.outcome, record.reason) = match error.code {
+        Code::Forbidden => (AuditOutcome::Denied, shorten(error.message.clone(), REASON_CHARS_MAX)),
+        // Other messages may quote parameters.
+        code => (AuditOutcome::Failed, code.reason().to_owned()),
+    };
+    // The log may also have the record of a change that the call made before it failed.
+    record.key.nonce = record.key.nonce.wrapping_add(1);
+    outbox.record_refusal(record).await;
+}
+
+/// Records the calls of audited methods, and all calls that a handler denies. Install it behind the
+/// forwarder, so that only the coordinator that serves a call records it.
+pub fn record_calls(methods: Router, outbox: Outbox) -> Router {
+    methods.layer(from_fn_with_state(outbox, middleware))
+}
+
+async fn middleware(State(outbox): State<Outbox>, request: Request, next: Next) -> Response {
+    let rule = MethodRule::find(request.uri().path());
+    let record = record_of(rule, request.extensions());
+    if rule.is_some_and(|rule| rule.audited) {
+        // In a task of its own, so that a caller cannot avoid the record by disconnecting.
+        let call = tokio::spawn(serve_audited(outbox, record, request, next)).await;
+        return call.unwrap_or_else(|_| reject(Code::Internal, "the request handler panicked"));
+    }
+    let response = next.run(request).await;
+    if let Some(error) = error_of(&response).filter(|error| error.code == Code::Forbidden) {
+        record_error(&outbox, record, &error).await;
+    }
+    response
+}
+
+async fn serve_audited(
+    outbox: Outbox,
+    mut record: AuditRecord,
+    request: Request,
+    next: Next,
+) -> Response {
+    let request = read_details(request, &mut record).await;
+    let scope = AuditScope::new(record);
+    let response = match request {
+        Some(request) => scope.run(next.run(request)).await,
+        None => reject(Code::Usage, "the request is incomplete, malformed or too large"),
+    };
+    let record = scope.record();
+    match error_of(&response) {
+        Some(error) => record_error(&outbox, record, &error).await,
+        // An anonymous call that changed nothing is, for example, a poll of a pending login.
+        None if scope.is_committed() || record.caller.is_empty() => {}
+        None => outbox.record_success(record).await,
+    }
+    response
+}
+
+/// None if they cannot be read. The call must then not take effect.
+async fn read_details(request: Request, record: &mut AuditRecord) -> Option<Request> {
+    let Some(audited) = AuditedRequest::of_method(request.uri().path()) else {
+        return Some(request);
+    };
+    let (head, body) = request.into_parts();
+    let body = to_bytes(body, REQUEST_BYTES_MAX).await.ok()?;
+    record.details = audited.read_grpc(&body)?;
+    Some(Request::from_parts(head, body.into()))
+}
+
+/// A call that fails before its first message has its status in the headers.
+fn error_of(response: &Response) -> Option<Error> {
+    let status = Status::from_header_map(response.headers())?;
+    (status.code() != tonic::Code::Ok).then(|| from_status(&status))
+}
+
+fn reject(code: Code, message: &str) -> Response {
+    to_status(&Error::new(code, message)).into_http()
+}

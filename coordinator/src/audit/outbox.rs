@@ -1,0 +1,137 @@
+//! Delivers to the leader the records that have no command to travel with: refusals, and changes
+//! outside the state such as a transfer of leadership.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_coordinator_core::audit::{AuditOutcome, AuditRecord};
+use dagmar_coordinator_core::command::Command;
+use dagmar_proto::convert::from_status;
+use dagmar_proto::v1;
+use dagmar_proto::v1::audit_service_client::AuditServiceClient;
+use metrics::{counter, describe_counter};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+use super::refusal_limiter::RefusalLimiter;
+use super::segments;
+use crate::live_runs::propose_durably;
+use crate::raft::handle::DriverHandle;
+use crate::raft::peers::{LeaderLocation, PeerNetwork, Roster};
+
+const DENIED_CALLS: &str = "dagmar_denied_requests_total";
+
+/// The window of the [`RefusalLimiter`].
+const WINDOW: Duration = Duration::from_secs(10);
+const QUEUED_RECORDS_MAX: usize = 10_000;
+/// Even with the longest details, a batch fits into an entry.
+const BATCH_RECORDS_MAX: usize = 32;
+/// How long a response waits for its record. The delivery continues afterwards.
+const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The sender is dropped once the record is committed.
+type Queued = (AuditRecord, oneshot::Sender<()>);
+/// None for a coordinator without peers.
+type Peers = Option<(Arc<Roster>, Arc<PeerNetwork>)>;
+
+#[derive(Clone)]
+pub struct Outbox {
+    queue: mpsc::Sender<Queued>,
+    limiter: Arc<Mutex<RefusalLimiter>>,
+}
+
+impl Outbox {
+    pub fn start(driver: DriverHandle, peers: Peers, runtime: &Handle) -> Outbox {
+        describe_counter!(DENIED_CALLS, "Number of requests without valid credentials or a role");
+        for authenticated in ["true", "false"] {
+            counter!(DENIED_CALLS, "authenticated" => authenticated).increment(0);
+        }
+        let (queue, queued) = mpsc::channel(QUEUED_RECORDS_MAX);
+        let outbox = Outbox { queue, limiter: Arc::default() };
+        runtime.spawn(deliver_all(queued, driver, peers));
+        runtime.spawn(outbox.clone().report_counts());
+        outbox
+    }
+
+    pub async fn record_success(&self, record: AuditRecord) {
+        let _ = timeout(RESPONSE_DELAY_MAX, self.enqueue(record).await).await;
+    }
+
+    pub async fn record_refusal(&self, refusal: AuditRecord) {
+        if refusal.outcome == AuditOutcome::Denied {
+            let authenticated = (!refusal.caller.is_empty()).to_string();
+            counter!(DENIED_CALLS, "authenticated" => authenticated).increment(1);
+        }
+        let Ok(slot) = self.queue.try_reserve() else { return self.limiter().count(refusal) };
+        let Some(refusal) = self.limiter().admit(refusal) else { return };
+        log_if_denied(&refusal);
+        let (pending, committed) = oneshot::channel();
+        slot.send((refusal, pending));
+        let _ = timeout(RESPONSE_DELAY_MAX, committed).await;
+    }
+
+    async fn report_counts(self) {
+        loop {
+            sleep(WINDOW).await;
+            let summaries = self.limiter().end_window();
+            for summary in summaries {
+                log_if_denied(&summary);
+                drop(self.enqueue(summary).await);
+            }
+        }
+    }
+
+    async fn enqueue(&self, record: AuditRecord) -> oneshot::Receiver<()> {
+        let (pending, committed) = oneshot::channel();
+        // The receiver lives as long as the runtime.
+        let _ = self.queue.send((record, pending)).await;
+        committed
+    }
+
+    fn limiter(&self) -> MutexGuard<'_, RefusalLimiter> {
+        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn log_if_denied(record: &AuditRecord) {
+    let AuditRecord { caller, address, method, reason, count, .. } = record;
+    if record.outcome == AuditOutcome::Denied {
+        tracing::info!(caller, address, method, count, "refused: {reason}");
+    }
+}
+
+async fn deliver_all(mut queued: mpsc::Receiver<Queued>, driver: DriverHandle, peers: Peers) {
+    let mut batch = Vec::new();
+    while queued.recv_many(&mut batch, BATCH_RECORDS_MAX).await > 0 {
+        let (records, _pending): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
+        while let Err(error) = deliver(&records, &driver, &peers).await {
+            tracing::debug!("cannot commit audit records; will retry: {error}");
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+async fn deliver(
+    records: &[AuditRecord],
+    driver: &DriverHandle,
+    peers: &Peers,
+) -> Result<(), Error> {
+    let no_leader = || Error::new(Code::Unreachable, "the leader is unreachable");
+    match peers.as_ref().map(|(roster, network)| (roster.leader(), network)) {
+        None | Some((LeaderLocation::Local, _)) => {
+            block_in_place(|| propose_durably(driver, &Command::Audit(records.to_vec())))
+        }
+        Some((LeaderLocation::Remote(address), network)) => {
+            let mut leader = AuditServiceClient::new(network.forwarding_channel(&address).await?);
+            let request = v1::AppendAuditRecordsRequest { segment: segments::encode(records) };
+            let response = timeout(PEER_TIMEOUT, leader.append_audit_records(request)).await;
+            response.map_err(|_| no_leader())?.map(drop).map_err(|status| from_status(&status))
+        }
+        Some((LeaderLocation::Unknown, _)) => Err(no_leader()),
+    }
+}

@@ -1,0 +1,117 @@
+//! `dagmar.v1.AuditService`: searches the audit log, and takes the records of other coordinators.
+
+use std::sync::Arc;
+
+use dagmar_common::member::Role;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::audit::{AuditKey, AuditOutcome, AuditRecord};
+use dagmar_coordinator_core::command::Command;
+use dagmar_proto::convert::{MalformedMessage, timestamp, to_status, wall_time};
+use dagmar_proto::v1;
+use dagmar_proto::v1::audit_service_server::{AuditService, AuditServiceServer};
+use tonic::{Request, Response, Status};
+
+use super::handlers::{blocking, malformed_status};
+use crate::audit::segments::{self, AuditPage, AuditQuery, AuditSegments};
+use crate::auth::caller::Caller;
+use crate::live_runs::propose_durably;
+use crate::raft::handle::DriverHandle;
+
+const PAGE_SIZE_MAX: usize = 1_000;
+
+pub struct AuditGrpc {
+    driver: Arc<DriverHandle>,
+    segments: AuditSegments,
+}
+
+impl AuditGrpc {
+    pub fn server(driver: DriverHandle, segments: AuditSegments) -> AuditServiceServer<AuditGrpc> {
+        AuditServiceServer::new(AuditGrpc { driver: Arc::new(driver), segments })
+    }
+}
+
+#[tonic::async_trait]
+impl AuditService for AuditGrpc {
+    async fn list_audit_records(
+        &self,
+        request: Request<v1::ListAuditRecordsRequest>,
+    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let first_at = |time| AuditKey { time, nonce: 0 };
+        let start = first_at(request.start_time.as_ref().map_or(WallTime(0), wall_time));
+        let end = match &*request.page_token {
+            "" => first_at(request.end_time.as_ref().map_or(WallTime(i64::MAX), wall_time)),
+            id => parse_id(id).ok_or_else(|| malformed_status(MalformedMessage("page_token")))?,
+        };
+        let page_size = match request.page_size as usize {
+            0 => PAGE_SIZE_MAX,
+            size => size.min(PAGE_SIZE_MAX),
+        };
+        let filter = |record: &AuditRecord| may_read(&caller, record) && matches(&request, record);
+        // One more record shows whether there is a next page.
+        let query = AuditQuery { range: start..end, filter, limit: page_size + 1 };
+        let backlog = blocking(&self.driver, |driver| {
+            Ok(driver.read(|state| Vec::from_iter(state.audit().records().cloned()))?)
+        });
+        let page = self.segments.search(&backlog.await?, &query).await;
+        let AuditPage { records, warnings } = page.map_err(|error| to_status(&error))?;
+        let has_more = records.len() > page_size;
+        let records: Vec<_> = records.into_values().rev().take(page_size).map(message).collect();
+        let last = records.last().filter(|_| has_more);
+        let next_page_token = last.map(|record| record.id.clone()).unwrap_or_default();
+        Ok(Response::new(v1::ListAuditRecordsResponse { records, next_page_token, warnings }))
+    }
+
+    async fn append_audit_records(
+        &self,
+        request: Request<v1::AppendAuditRecordsRequest>,
+    ) -> Result<Response<v1::AppendAuditRecordsResponse>, Status> {
+        let records = segments::decode(&request.get_ref().segment);
+        let records = records.map_err(|_| malformed_status(MalformedMessage("segment")))?;
+        blocking(&self.driver, |driver| propose_durably(driver, &Command::Audit(records))).await?;
+        Ok(Response::new(v1::AppendAuditRecordsResponse {}))
+    }
+}
+
+fn may_read(caller: &Caller, record: &AuditRecord) -> bool {
+    let role = record.namespace.as_ref().map_or(caller.cluster_role(), |it| caller.role_in(it));
+    role == Some(Role::Admin)
+}
+
+fn matches(request: &v1::ListAuditRecordsRequest, record: &AuditRecord) -> bool {
+    let accepts = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
+    accepts(&request.caller, &record.caller)
+        && accepts(&request.method, &record.method)
+        && accepts(&request.namespace, record.namespace.as_ref().map_or("", Namespace::as_str))
+        && [v1::AuditOutcome::Unspecified, outcome(record.outcome)].contains(&request.outcome())
+}
+
+fn message(record: AuditRecord) -> v1::AuditRecord {
+    v1::AuditRecord {
+        id: format!("{}-{:016x}", record.key.time.0, record.key.nonce),
+        time: Some(timestamp(record.key.time)),
+        caller: record.caller,
+        address: record.address,
+        namespace: record.namespace.as_ref().map(Namespace::to_string).unwrap_or_default(),
+        method: record.method,
+        details: record.details.into_iter().collect(),
+        outcome: outcome(record.outcome).into(),
+        reason: record.reason,
+        count: record.count,
+    }
+}
+
+fn parse_id(id: &str) -> Option<AuditKey> {
+    let (time, nonce) = id.split_once('-')?;
+    let nonce = u64::from_str_radix(nonce, 16).ok()?;
+    Some(AuditKey { time: WallTime(time.parse().ok()?), nonce })
+}
+
+fn outcome(outcome: AuditOutcome) -> v1::AuditOutcome {
+    match outcome {
+        AuditOutcome::Succeeded => v1::AuditOutcome::Succeeded,
+        AuditOutcome::Denied => v1::AuditOutcome::Denied,
+        AuditOutcome::Failed => v1::AuditOutcome::Failed,
+    }
+}

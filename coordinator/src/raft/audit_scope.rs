@@ -1,0 +1,77 @@
+//! Ties the commands of an API call to its audit record, so that one entry commits both.
+//!
+//! The scope is task-local instead of a parameter, so that no handler can forget to pass it on.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use dagmar_coordinator_core::audit::AuditRecord;
+use dagmar_coordinator_core::command::Command;
+
+tokio::task_local! {
+    static CURRENT: Option<AuditScope>;
+}
+
+/// The audited call on whose behalf a task or thread works.
+#[derive(Clone)]
+pub struct AuditScope(Arc<Mutex<Call>>);
+
+struct Call {
+    record: AuditRecord,
+    is_committed: bool,
+}
+
+impl AuditScope {
+    pub fn new(record: AuditRecord) -> AuditScope {
+        AuditScope(Arc::new(Mutex::new(Call { record, is_committed: false })))
+    }
+
+    pub fn current() -> Option<AuditScope> {
+        CURRENT.try_with(Option::clone).ok().flatten()
+    }
+
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        CURRENT.scope(Some(self.clone()), work).await
+    }
+
+    /// Lets work that moves to another thread stay in the current scope.
+    pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+        let scope = AuditScope::current();
+        move || CURRENT.sync_scope(scope, work)
+    }
+
+    /// Names a caller whom the handler itself has authenticated.
+    pub fn identify(caller: &str) {
+        if let Some(scope) = AuditScope::current() {
+            caller.clone_into(&mut scope.lock().record.caller);
+        }
+    }
+
+    /// Records something that is not in the request. Call it before proposing the change.
+    pub fn add_detail(name: &str, value: impl ToString) {
+        if let Some(scope) = AuditScope::current() {
+            scope.lock().record.details.insert(name.to_owned(), value.to_string());
+        }
+    }
+
+    pub fn record(&self) -> AuditRecord {
+        self.lock().record.clone()
+    }
+
+    pub fn is_committed(&self) -> bool {
+        self.lock().is_committed
+    }
+
+    /// The command to propose right after the call's next change; None once the log has the record.
+    pub(super) fn command(&self) -> Option<Command> {
+        let call = self.lock();
+        (!call.is_committed).then(|| Command::AuditChange(Box::new(call.record.clone())))
+    }
+
+    pub(super) fn mark_committed(&self) {
+        self.lock().is_committed = true;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Call> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

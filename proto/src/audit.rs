@@ -1,0 +1,119 @@
+//! What the audit log records about a request: the fields with the option `audit`.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use dagmar_common::record::display::shorten;
+use prost_reflect::{
+    DynamicMessage, ExtensionDescriptor, FieldDescriptor, MessageDescriptor, ReflectMessage as _,
+    Value,
+};
+
+use crate::{POOL, json};
+
+/// The flag for compression and the length, which precede a gRPC message.
+const FRAME_HEADER_BYTES: usize = 5;
+const VALUE_CHARS_MAX: usize = 256;
+
+static AUDIT_OPTION: LazyLock<Option<ExtensionDescriptor>> =
+    LazyLock::new(|| POOL.as_ref()?.get_extension_by_name("dagmar.v1.audit"));
+
+/// Values by field name.
+pub type AuditDetails = BTreeMap<String, String>;
+
+/// The type of a request that has audited fields.
+pub struct AuditedRequest(MessageDescriptor);
+
+impl AuditedRequest {
+    pub fn of_method(path: &str) -> Option<AuditedRequest> {
+        Some(json::find_method(path)?.input()).filter(has_audited_fields).map(AuditedRequest)
+    }
+
+    /// None if the body is malformed.
+    pub fn read_grpc(self, body: &Bytes) -> Option<AuditDetails> {
+        let ([_, length @ ..], rest) = body.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+        let message = body.slice_ref(rest.get(..u32::from_be_bytes(*length) as usize)?);
+        Some(details(&DynamicMessage::decode(self.0, message).ok()?))
+    }
+
+    pub fn read_json(self, body: &[u8]) -> Option<AuditDetails> {
+        Some(details(&json::parse_message(self.0, body).ok()?))
+    }
+}
+
+fn is_audited(field: &FieldDescriptor) -> bool {
+    AUDIT_OPTION.as_ref().is_some_and(|option| field.options().has_extension(option))
+}
+
+fn has_audited_fields(message: &MessageDescriptor) -> bool {
+    message.fields().any(|field| is_audited(&field))
+}
+
+fn details(message: &DynamicMessage) -> AuditDetails {
+    let mut found = AuditDetails::new();
+    for (field, value) in message.fields().filter(|(field, _)| is_audited(field)) {
+        let name = field.name();
+        match value.as_message().filter(|inner| has_audited_fields(&inner.descriptor())) {
+            Some(inner) => {
+                let inner = details(inner).into_iter();
+                found.extend(inner.map(|(key, value)| (format!("{name}.{key}"), value)));
+            }
+            None => _ = found.insert(name.into(), shorten(text(&field, value), VALUE_CHARS_MAX)),
+        }
+    }
+    found
+}
+
+fn text(field: &FieldDescriptor, value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Bytes(bytes) => {
+            bytes.iter().take(VALUE_CHARS_MAX).map(|byte| format!("{byte:02x}")).collect()
+        }
+        Value::List(items) => {
+            Vec::from_iter(items.iter().take(VALUE_CHARS_MAX).map(|it| text(field, it))).join(",")
+        }
+        Value::EnumNumber(number) => {
+            let variant = field.kind().as_enum().and_then(|kind| kind.get_value(*number));
+            variant.map_or_else(|| number.to_string(), |variant| variant.name().to_owned())
+        }
+        Value::Message(message) => {
+            serde_json::to_string(message).unwrap_or_default().trim_matches('"').to_owned()
+        }
+        scalar => scalar.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::v1;
+
+    #[test]
+    fn only_marked_fields_are_recorded() {
+        let mark = v1::MarkSucceeded {
+            steps: vec!["load".into(), "check".into()],
+            outputs: [("password".into(), "hunter2".into())].into(),
+            reason: "private".into(),
+        };
+        let request = v1::RetryRunRequest {
+            run_id: "etl-7".into(),
+            latest: true,
+            mark_succeeded: Some(mark),
+            ..<_>::default()
+        };
+        let length = (request.encoded_len() as u32).to_be_bytes();
+        let body = Bytes::from([&[0], &length[..], &request.encode_to_vec()].concat());
+        let method = || AuditedRequest::of_method("/dagmar.v1.RunService/RetryRun").unwrap();
+        assert_eq!(
+            format!("{:?}", method().read_grpc(&body).unwrap()),
+            r#"{"latest": "true", "mark_succeeded.steps": "load,check", "run_id": "etl-7"}"#
+        );
+        assert_eq!(method().read_grpc(&body.slice(..9)), None);
+        assert_eq!(method().read_json(br#"{"runId": "etl-8"}"#).unwrap()["run_id"], "etl-8");
+        assert!(AuditedRequest::of_method("/dagmar.v1.AccessService/Join").is_none());
+    }
+}
