@@ -99,6 +99,16 @@ impl Fence {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct WorkerId(pub u128);
 
+impl WorkerId {
+    pub fn short(self) -> ShortWorkerId {
+        ShortWorkerId(self.0 as u64)
+    }
+}
+
+/// The half of a [`WorkerId`] that stays the same when its cluster is restored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct ShortWorkerId(pub u64);
+
 /// The id of a cluster, created with its first log; a restored cluster gets a new one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ClusterId(pub u128);

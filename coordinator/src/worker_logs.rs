@@ -10,7 +10,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, WorkerId};
+use dagmar_common::ids::{Fence, ShortWorkerId, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_common::time::WallTime;
@@ -47,8 +47,8 @@ pub struct WorkerLogs {
 struct LogIndexState {
     /// The length of each segment's complete chunks. A file may be longer after a crash.
     lengths: HashMap<(WorkerId, u32), u64>,
-    /// The segment and chunks of each attempt.
-    attempts: BTreeMap<Fence, AttemptChunks>,
+    /// The segment and chunks of each attempt. A worker can put any fence on its chunks.
+    attempts: BTreeMap<(Fence, ShortWorkerId), AttemptChunks>,
     /// Why workers currently cannot start steps or store their files.
     faults: BTreeMap<WorkerId, String>,
     /// Attempts of removed runs, whose output may still be in transit.
@@ -58,7 +58,6 @@ struct LogIndexState {
 }
 
 struct AttemptChunks {
-    worker: WorkerId,
     segment: u32,
     ranges: Vec<Range<u64>>,
 }
@@ -74,7 +73,7 @@ impl WorkerLogs {
     /// The length of each segment of one worker. The first call after a start indexes the segments,
     /// so that followers find earlier output.
     pub fn segment_lengths(&self, worker: WorkerId) -> Result<Vec<(u32, u64)>, Error> {
-        let directory = self.directory(worker);
+        let directory = self.directory(worker.short());
         let to_error = |error| Error::storage("read", &directory, &error);
         fs::create_dir_all(&directory).map_err(to_error)?;
         let mut inner = self.lock();
@@ -94,7 +93,7 @@ impl WorkerLogs {
         offset: u64,
         bytes: &[u8],
     ) -> Result<u64, Error> {
-        let directory = self.directory(worker);
+        let directory = self.directory(worker.short());
         let path = segment_path(&directory, number);
         let mut inner = self.lock();
         let length = if path.exists() { inner.length(&directory, worker, number)? } else { 0 };
@@ -197,7 +196,7 @@ impl WorkerLogs {
         worker: WorkerId,
         applied: u64,
     ) -> Result<Option<(u64, Tombstone)>, Error> {
-        let directory = self.directory(worker);
+        let directory = self.directory(worker.short());
         let path = directory.join(APPLIED_REMOVAL_FILE);
         let recorded = files::read_if_exists(&path)?
             .and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
@@ -209,8 +208,8 @@ impl WorkerLogs {
         self.tombstones.next_after(applied.max(recorded))
     }
 
-    fn directory(&self, worker: WorkerId) -> PathBuf {
-        self.root.join(format!("{:032x}", worker.0))
+    fn directory(&self, worker: ShortWorkerId) -> PathBuf {
+        self.root.join(format!("{:016x}", worker.0))
     }
 
     fn lock(&self) -> MutexGuard<'_, LogIndexState> {
@@ -235,14 +234,13 @@ impl LogReader for WorkerLogs {
         if location.length == 0 && !location.is_truncated() {
             return Ok(());
         }
-        let Some(worker) = self.worker_of(location)? else {
-            return if location.is_truncated() {
-                Ok(())
-            } else {
-                Err(output_missing_error(location))
-            };
-        };
-        let directory = self.directory(worker);
+        if !location.is_truncated() && !self.wait_for(location) {
+            return Err(output_missing_error(location));
+        }
+        let directory = self.directory(location.worker);
+        if !directory.exists() {
+            return Ok(());
+        }
         let read = if location.is_truncated() {
             // The worker was lost before it could report the output's location.
             log_segments::search(&directory, location.fence, visit)
@@ -261,10 +259,11 @@ impl LogReader for WorkerLogs {
     }
 
     /// A running attempt without output still counts as present: its output may arrive any moment.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
+    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
         let mut live = LiveOutput { records: Vec::new(), next: from };
-        let (worker, segment, ranges) = match self.lock().attempts.get(&fence) {
-            Some(chunks) => (chunks.worker, chunks.segment, chunks.ranges.clone()),
+        let LogRange { fence, worker, .. } = *location;
+        let (segment, ranges) = match self.lock().attempts.get(&(fence, worker)) {
+            Some(chunks) => (chunks.segment, chunks.ranges.clone()),
             None => return Ok(Some(live)),
         };
         let directory = self.directory(worker);
@@ -272,7 +271,7 @@ impl LogReader for WorkerLogs {
         for range in ranges {
             let length = range.end - range.start;
             let location =
-                LogRange { fence, segment, offset: range.start, length, dropped_bytes: 0 };
+                LogRange { worker, fence, segment, offset: range.start, length, dropped_bytes: 0 };
             let read = log_segments::read(&directory, fence, &location, &mut |text| {
                 if text.stream == LogStream::Metrics {
                     return;
@@ -301,57 +300,28 @@ impl WorkerLogs {
         location: &LogRange,
         visit: &mut dyn FnMut(LogText<&[u8]>),
     ) -> Result<bool, Error> {
-        let indexed = self.lock().find(location);
-        let found = match indexed {
-            None if !location.is_truncated() => {
-                self.search(location)?.map(|worker| (worker, *location))
-            }
-            indexed => indexed,
-        };
-        let Some((worker, location)) = found else { return Ok(false) };
-        let directory = self.directory(worker);
+        let Some(location) = self.find(location) else { return Ok(false) };
+        let directory = self.directory(location.worker);
         match log_segments::read(&directory, location.fence, &location, visit) {
             Err(LogSegmentError::Missing(_)) => Ok(false),
             read => read.map(|()| true).map_err(|error| read_error(&directory, &error)),
         }
     }
 
-    /// The worker whose segments hold an attempt's output. Waits briefly, since the outcome may
-    /// arrive before the output.
-    fn worker_of(&self, location: &LogRange) -> Result<Option<WorkerId>, Error> {
-        let indexed = self.lock().worker_of(location);
-        if let Some(worker) = indexed {
-            return Ok(Some(worker));
-        }
-        let found = self.search(location)?;
-        if found.is_some() || location.is_truncated() {
-            return Ok(found);
-        }
-        let is_missing = |inner: &mut LogIndexState| inner.worker_of(location).is_none();
-        let waited = self.appended.wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing);
-        let (inner, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        Ok(inner.worker_of(location))
+    fn find(&self, location: &LogRange) -> Option<LogRange> {
+        let indexed = self.lock().find(location);
+        let is_stored = || log_segments::contains(&self.directory(location.worker), location);
+        indexed.or_else(|| (!location.is_truncated() && is_stored()).then_some(*location))
     }
 
-    /// Searches all workers. Each chunk carries the fence of its attempt.
-    fn search(&self, location: &LogRange) -> Result<Option<WorkerId>, Error> {
-        let to_error = |error| Error::storage("read", &self.root, &error);
-        for entry in fs::read_dir(&self.root).map_err(to_error)? {
-            let name = entry.map_err(to_error)?.file_name();
-            let id = name.to_str().and_then(|name| u128::from_str_radix(name, 16).ok());
-            let Some(worker) = id.map(WorkerId) else { continue };
-            let directory = self.directory(worker);
-            let is_present = if location.is_truncated() {
-                let located = log_segments::locate(&directory, location.fence);
-                located.map_err(|error| read_error(&directory, &error))?.is_some()
-            } else {
-                log_segments::contains(&directory, location)
-            };
-            if is_present {
-                return Ok(Some(worker));
-            }
+    /// Whether an attempt's output is here. Waits briefly, since the outcome may arrive first.
+    fn wait_for(&self, location: &LogRange) -> bool {
+        if self.find(location).is_some() {
+            return true;
         }
-        Ok(None)
+        let is_missing = |inner: &mut LogIndexState| inner.find(location).is_none();
+        let waited = self.appended.wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing);
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }
 
@@ -375,9 +345,8 @@ impl LogIndexState {
         chunks: impl IntoIterator<Item = (Fence, Range<u64>)>,
     ) {
         for (fence, range) in chunks {
-            let attempt = self.attempts.entry(fence);
-            let attempt =
-                attempt.or_insert_with(|| AttemptChunks { worker, segment, ranges: Vec::new() });
+            let attempt = self.attempts.entry((fence, worker.short()));
+            let attempt = attempt.or_insert_with(|| AttemptChunks { segment, ranges: Vec::new() });
             attempt.ranges.push(range);
         }
         while self.attempts.len() > ATTEMPTS_MAX {
@@ -385,21 +354,15 @@ impl LogIndexState {
         }
     }
 
-    /// An attempt's worker and the location of its chunks, even if no outcome has reported one.
-    fn find(&self, location: &LogRange) -> Option<(WorkerId, LogRange)> {
-        let worker = self.worker_of(location)?;
-        let AttemptChunks { segment, ranges, .. } = self.attempts.get(&location.fence)?;
-        let offset = ranges.first()?.start;
-        let length = ranges.last()?.end.checked_sub(offset)?;
-        let observed = LogRange { segment: *segment, offset, length, ..*location };
-        Some((worker, if location.is_truncated() { observed } else { *location }))
-    }
-
-    fn worker_of(&self, location: &LogRange) -> Option<WorkerId> {
-        let chunks = self.attempts.get(&location.fence)?;
-        let end = chunks.ranges.last().map_or(0, |last| last.end);
-        (location.is_truncated() || end >= location.offset + location.length)
-            .then_some(chunks.worker)
+    /// The location of an attempt's chunks, even if no outcome has reported one.
+    fn find(&self, location: &LogRange) -> Option<LogRange> {
+        let chunks = self.attempts.get(&(location.fence, location.worker))?;
+        let (offset, end) = (chunks.ranges.first()?.start, chunks.ranges.last()?.end);
+        if location.is_truncated() {
+            let length = end.checked_sub(offset)?;
+            return Some(LogRange { segment: chunks.segment, offset, length, ..*location });
+        }
+        (end >= location.offset.saturating_add(location.length)).then_some(*location)
     }
 }
 
@@ -457,8 +420,20 @@ mod tests {
     }
 
     fn live(logs: &WorkerLogs, fence: u64) -> String {
-        let live = logs.live(Fence(fence), 0).unwrap().unwrap();
+        let location = LogRange { worker: WORKER.short(), fence: Fence(fence), ..<_>::default() };
+        let live = logs.live(&location, 0).unwrap().unwrap();
         live.records.iter().map(|text| String::from_utf8_lossy(&text.bytes).into_owned()).collect()
+    }
+
+    #[test]
+    fn a_worker_cannot_add_to_the_output_of_another() {
+        let dir = TempDir::new().unwrap();
+        let logs = WorkerLogs::open(dir.path()).unwrap();
+        for (worker, text) in [(WorkerId(8), "forged"), (WORKER, "real")] {
+            logs.segment_lengths(worker).unwrap();
+            logs.append(worker, 1, 0, &chunk(1, text)).unwrap();
+        }
+        assert_eq!(live(&logs, 1), "real");
     }
 
     #[test]
@@ -471,7 +446,7 @@ mod tests {
         assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(length));
         assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(length), "a duplicate is ignored");
         // The coordinator dies in the middle of the next write.
-        let path = segment_path(&logs.directory(WORKER), 1);
+        let path = segment_path(&logs.directory(WORKER.short()), 1);
         fs::write(&path, [&first[..], &second[..second.len() - 1]].concat()).unwrap();
         let logs = WorkerLogs::open(dir.path()).unwrap();
         assert_eq!(logs.segment_lengths(WORKER), Ok(vec![(1, length)]));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{GPUS, LocalCapacity, PLACEMENT_WILDCARD, SecretSource};
-use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
+use dagmar_common::ids::{Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
@@ -498,8 +498,8 @@ impl LogReader for WorkerLogs {
         })
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let live = self.segments.read_live(fence, from, crate::logs::READ_CHUNK_BYTES);
+    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
+        let live = self.segments.read_live(location.fence, from, crate::logs::READ_CHUNK_BYTES);
         let live =
             live.map_err(|error| crate::logs::read_error(&self.segments.directory(), &error))?;
         Ok(live.map(|live| LiveOutput { records: live.texts, next: live.next }))

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
-use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::LogText;
 use dagmar_coordinator::live_runs::InterruptedRuns;
@@ -74,7 +73,7 @@ impl LogReader for StoredLogs {
         logs::read(&self.0, location, visit)
     }
 
-    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
+    fn live(&self, _: &LogRange, _: u64) -> Result<Option<LiveOutput>, Error> {
         Ok(None)
     }
 }

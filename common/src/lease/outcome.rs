@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use crate::ids::Fence;
+use crate::ids::{Fence, ShortWorkerId};
 use crate::time::{Span, WallTime};
 use crate::usage::ResourceUsage;
 use crate::value::Value;
@@ -65,7 +65,7 @@ impl Outcome {
             hasher.write_text(key);
             hasher.write_text(value.raw_json());
         }
-        if let Some(LogRange { fence, segment, offset, length, dropped_bytes }) = log {
+        if let Some(LogRange { fence, segment, offset, length, dropped_bytes, .. }) = log {
             hasher.write_words(&[
                 3,
                 fence.0,
@@ -154,6 +154,8 @@ pub enum OutputSource {
 /// A range in a worker's log segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogRange {
+    /// The holder of the lease, whose segments alone are read. Set by the coordinator in records.
+    pub worker: ShortWorkerId,
     /// The trial whose chunks these are; chunks of concurrent trials lie between them.
     pub fence: Fence,
     pub segment: u32,
@@ -194,8 +196,14 @@ mod tests {
             last_lines: "".into(),
             usage: None,
         };
-        let range =
-            LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 };
+        let range = LogRange {
+            fence: Fence(7),
+            segment: 1,
+            offset: 2,
+            length: 3,
+            dropped_bytes: 4,
+            ..LogRange::default()
+        };
         let ended = |status| Outcome { status, ..plain.clone() };
         let wrote =
             |outputs: &[OutputValue]| Outcome { outputs: outputs.to_vec(), ..plain.clone() };

@@ -102,6 +102,7 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
             offset: 10,
             length: 33,
             dropped_bytes: 0,
+            ..LogRange::default()
         }),
         last_lines: if failed { "no\u{1b}[2J good".into() } else { "".into() },
         usage: Some(ResourceUsage {

@@ -14,6 +14,14 @@ pub struct TransferredSteps {
     pub steps: Vec<NodeRecord>,
 }
 
+impl TransferredSteps {
+    /// Drops the locations of output. At the receiver, they would name the output of other runs.
+    pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
+        steps.iter_mut().flat_map(|step| &mut step.attempts).for_each(|it| it.log = None);
+        TransferredSteps { generation, steps }
+    }
+}
+
 /// The steps that a user wants to run again. Their dependents and all cancelled steps run, too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum RetrySelection {

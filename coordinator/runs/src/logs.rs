@@ -6,7 +6,7 @@ use crossbeam_channel::{Receiver, bounded};
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
-use dagmar_common::ids::{Fence, WorkerId};
+use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::LogRange;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogQuery, LogStream, LogText};
@@ -28,7 +28,7 @@ pub trait LogReader: Send + Sync + 'static {
 
     /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
     /// running.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error>;
+    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error>;
 
     /// Like [`read`](Self::read), for the metrics that a running attempt has so far. Its location
     /// has only a fence.
@@ -69,7 +69,7 @@ impl LogReader for NoLogs {
         Ok(())
     }
 
-    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
+    fn live(&self, _: &LogRange, _: u64) -> Result<Option<LiveOutput>, Error> {
         Ok(None)
     }
 }

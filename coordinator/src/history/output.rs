@@ -200,8 +200,8 @@ impl LogReader for RunOutputReader {
         self.history.logs().read_running(location, visit)
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
-        self.history.logs().live(fence, from)
+    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
+        self.history.logs().live(location, from)
     }
 
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {

@@ -289,7 +289,7 @@ fn poll_attempt(
             Err(StreamEnd::ClientGone)
         };
     };
-    let Some(output) = live.logs.live(location.fence, *bytes_sent)? else {
+    let Some(output) = live.logs.live(&location, *bytes_sent)? else {
         return Ok(PollResult::Ending);
     };
     let has_new_output = output.next > *bytes_sent;

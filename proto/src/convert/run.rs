@@ -47,7 +47,7 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
     fn try_from(message: v1::TransferredSteps) -> Result<Self, MalformedMessage> {
         let steps =
             message.steps.into_iter().map(NodeRecord::try_from).collect::<Result<_, _>>()?;
-        Ok(TransferredSteps { generation: message.generation, steps })
+        Ok(TransferredSteps::new(message.generation, steps))
     }
 }
 

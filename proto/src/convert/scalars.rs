@@ -277,7 +277,7 @@ impl From<v1::ResourceUsage> for ResourceUsage {
 
 impl From<LogRange> for v1::LogRange {
     fn from(range: LogRange) -> Self {
-        let LogRange { fence, segment, offset, length, dropped_bytes } = range;
+        let LogRange { fence, segment, offset, length, dropped_bytes, .. } = range;
         v1::LogRange { segment, offset, length, dropped_bytes, fence: fence.0 }
     }
 }
@@ -285,7 +285,14 @@ impl From<LogRange> for v1::LogRange {
 impl From<v1::LogRange> for LogRange {
     fn from(range: v1::LogRange) -> Self {
         let v1::LogRange { segment, offset, length, dropped_bytes, fence } = range;
-        LogRange { fence: Fence(fence), segment, offset, length, dropped_bytes }
+        LogRange {
+            fence: Fence(fence),
+            segment,
+            offset,
+            length,
+            dropped_bytes,
+            ..LogRange::default()
+        }
     }
 }
 

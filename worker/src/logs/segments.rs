@@ -288,6 +288,7 @@ impl Attempt {
             offset: first.offset,
             length,
             dropped_bytes: dropped,
+            ..LogRange::default()
         })
     }
 }

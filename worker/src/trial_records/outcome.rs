@@ -32,7 +32,7 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
     out.extend(started_at.0.to_le_bytes());
     out.extend(duration.0.to_le_bytes());
     out.push(u8::from(log.is_some()));
-    if let Some(LogRange { fence, segment, offset, length, dropped_bytes }) = log {
+    if let Some(LogRange { fence, segment, offset, length, dropped_bytes, .. }) = log {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
         [offset, length, dropped_bytes].iter().for_each(|number| out.extend(number.to_le_bytes()));
@@ -89,6 +89,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
             offset: u64::from_le_bytes(fields.take()?),
             length: u64::from_le_bytes(fields.take()?),
             dropped_bytes: u64::from_le_bytes(fields.take()?),
+            ..LogRange::default()
         }),
         _ => return None,
     };
@@ -158,6 +159,7 @@ mod tests {
                 offset: 3,
                 length: 4,
                 dropped_bytes: 5,
+                ..LogRange::default()
             }),
             last_lines: "é\nend".into(),
             usage: Some(ResourceUsage {

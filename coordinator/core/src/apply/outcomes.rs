@@ -29,17 +29,17 @@ impl State {
         Reply::Done
     }
 
-    /// Records the outcome if its fence is the latest of a trial without an outcome. An outcome
-    /// that is recorded already is acknowledged again.
+    /// Records the outcome if its fence is the worker's own, and the latest of a trial without an
+    /// outcome. One that is recorded already is acknowledged again.
     fn on_outcome(
         &mut self,
         entry: EntryContext,
         worker: WorkerNo,
-        outcome: Outcome,
+        mut outcome: Outcome,
         out: &mut ApplyOutput,
     ) {
         let (fence, digest) = (outcome.fence, outcome.digest());
-        let Some(lease) = self.leases.get(fence).cloned() else {
+        let Some(lease) = self.leases.get(fence).filter(|it| it.worker == worker).cloned() else {
             out.effects.push(if self.leases.is_recorded(fence, digest) {
                 Effect::Recorded { worker, fence }
             } else {
@@ -47,6 +47,8 @@ impl State {
             });
             return;
         };
+        // It would show, and with its run delete, the output of another trial.
+        outcome.log.take_if(|log| log.fence != fence);
         if lease.is_live {
             self.release_lease(fence, &lease);
         }

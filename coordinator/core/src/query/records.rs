@@ -481,7 +481,11 @@ impl RunRow {
             duration: Span::default(),
             worker: worker_name(state, lease.worker),
             // Only the fence: the location of the output is known once the attempt has ended.
-            log: Some(LogRange { fence: Fence(node.fence), ..LogRange::default() }),
+            log: Some(log_on(
+                state,
+                lease.worker,
+                LogRange { fence: Fence(node.fence), ..LogRange::default() },
+            )),
             last_lines: Arc::default(),
             usage: None,
             parameters,
@@ -489,6 +493,10 @@ impl RunRow {
             record_index: LogIndex::default(),
         })
     }
+}
+
+fn log_on(state: &State, worker: WorkerNo, log: LogRange) -> LogRange {
+    LogRange { worker: state.workers.get(worker).id.short(), ..log }
 }
 
 fn attempt_record(
@@ -505,7 +513,10 @@ fn attempt_record(
         started_at: trial.started_at,
         duration: trial.duration,
         worker: worker_name(state, trial.worker),
-        log: trial.details.as_ref().and_then(|details| details.log),
+        log: trial
+            .details
+            .as_ref()
+            .and_then(|details| Some(log_on(state, trial.worker, details.log?))),
         last_lines: trial
             .details
             .as_ref()

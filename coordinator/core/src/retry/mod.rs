@@ -527,9 +527,6 @@ impl RetryPlan {
         &self,
         generation: u32,
     ) -> Result<TransferredSteps, ArchiveDecodeError> {
-        let mut steps = self.nodes()?;
-        let attempts = steps.iter_mut().flat_map(|node| &mut node.attempts);
-        attempts.for_each(|attempt| attempt.log = None);
-        Ok(TransferredSteps { generation, steps })
+        Ok(TransferredSteps::new(generation, self.nodes()?))
     }
 }

@@ -148,7 +148,7 @@ fields!(TrialRow {
 });
 fields!(ResourceUsage { cpu_time, peak_memory, requested_cpu_millis, requested_memory });
 fields!(OutputValue { key, value, source });
-fields!(LogRange { fence, segment, offset, length, dropped_bytes });
+fields!(LogRange { fence, segment, offset, length, dropped_bytes; derived: worker });
 fields!(GroupRow {
     node,
     composite,

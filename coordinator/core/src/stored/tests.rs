@@ -282,8 +282,14 @@ fn outcomes() -> Vec<Outcome> {
     let mut full = outcome(7, TrialStatus::Failed(ExitReason::NotStarted(-2)));
     let value = Value::infer("[1, 2]");
     full.outputs.push(OutputValue { key: "x".into(), value, source: OutputSource::Variable });
-    full.log =
-        Some(LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 });
+    full.log = Some(LogRange {
+        fence: Fence(7),
+        segment: 1,
+        offset: 2,
+        length: 3,
+        dropped_bytes: 4,
+        ..LogRange::default()
+    });
     full.last_lines = "oh".into();
     full.usage = Some(ResourceUsage {
         cpu_time: Span(1),

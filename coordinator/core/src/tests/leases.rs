@@ -119,6 +119,18 @@ fn an_outcome_is_recorded_once_and_duplicates_are_acknowledged() {
 }
 
 #[test]
+fn a_worker_cannot_report_the_outcome_of_another() {
+    let mut harness = Harness::new(1);
+    harness.submit(&graph(&[task("a")]), &[]);
+    let (fence, worker) = (harness.fence("a"), WorkerId(99));
+    harness.apply(vec![Command::Hello(hello(worker, 1, 1))]);
+    let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
+    harness.apply(vec![Command::Outcomes { worker, outcomes }]);
+    assert_eq!(harness.acks, [(fence, false)]);
+    assert!(harness.state.lease(fence).is_some());
+}
+
+#[test]
 fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
     let mut harness = Harness::new(1);
     harness.submit(&graph(&[task("a"), task("b")]), &[]);

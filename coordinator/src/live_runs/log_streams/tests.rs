@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::RunAccess;
 use dagmar_common::graph::{Function, Graph, NodeKind, Resources, SectionBuilder, Task};
-use dagmar_common::ids::{Fence, Incarnation, Session, TaskNo, WorkerId};
+use dagmar_common::ids::{Incarnation, Session, TaskNo, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_coordinator_core::State;
@@ -25,7 +25,7 @@ impl LogReader for ChattyLogs {
         Ok(())
     }
 
-    fn live(&self, _: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
+    fn live(&self, _: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
         let text =
             LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: vec![b'x'] };
         Ok(Some(LiveOutput { records: vec![text], next: from + 1 }))

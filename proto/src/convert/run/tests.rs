@@ -39,7 +39,14 @@ fn node(reason: ExitReason) -> NodeRecord {
         started_at: WallTime(5),
         duration: Span(9_299),
         worker: "here".into(),
-        log: Some(LogRange { fence: Fence(9), segment: 1, offset: 2, length: 3, dropped_bytes: 4 }),
+        log: Some(LogRange {
+            fence: Fence(9),
+            segment: 1,
+            offset: 2,
+            length: 3,
+            dropped_bytes: 4,
+            ..LogRange::default()
+        }),
         last_lines: "no".into(),
         usage: Some(dagmar_common::usage::ResourceUsage {
             cpu_time: Span(1),
