@@ -15,6 +15,7 @@ use dagmar_common::member::Role;
 use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_common::time::Span;
 use dagmar_daemon::clock;
+use dagmar_proto::audit::AuditedRequest;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 use dagmar_proto::rules::{MethodRule, Scope};
@@ -28,6 +29,7 @@ use super::credential::Credential;
 use super::members::Members;
 use super::rules;
 use super::view::AccessView;
+use crate::audit::{Outbox, calls};
 use crate::grpc::connections::ConnectionInfo;
 use crate::grpc::forward::{forwarded_address, forwarded_credential};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
@@ -67,13 +69,13 @@ impl Attempt {
 /// Passes a request on with its [`Caller`], [`Namespace`] and [`ClientAddress`] in the extensions,
 /// or refuses it.
 async fn auth_middleware(
-    State(authorizer): State<Arc<Authorizer>>,
+    State((authorizer, audit)): State<(Arc<Authorizer>, Outbox)>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let (attempt, permit) = match authorizer.admit(&mut request).await {
         Ok(admitted) => admitted,
-        Err(error) => return refuse(request, error).await,
+        Err(error) => return refuse(&audit, request, error).await,
     };
     let caller = Caller::of(request.extensions());
     authorizer.mark_authenticated(&request, &caller);
@@ -90,19 +92,24 @@ async fn auth_middleware(
 }
 
 /// Answers every request that is not admitted. Its extensions have what is known about the caller.
-async fn refuse(request: Request, error: Error) -> Response {
-    let address = request.extensions().get().map(|ClientAddress(address)| *address);
-    let path = request.uri().path();
-    match error.code {
-        Code::Unreachable | Code::Busy => {
-            tracing::debug!(?address, path, "request temporarily rejected: {error}")
-        }
-        _ => tracing::info!(?address, path, "refused: {error}"),
-    }
-    let response = error_response(&request, &error);
+async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
+    let (response, is_grpc) = (error_response(&request, &error), is_grpc(&request));
+    let (head, body) = request.into_parts();
     // Some clients treat a response as broken if it arrives before their request ends.
-    let drain = to_bytes(request.into_body(), ANONYMOUS_REQUEST_BYTES_MAX);
-    let _ = timeout(DRAIN_TIMEOUT, drain).await;
+    let body = timeout(DRAIN_TIMEOUT, to_bytes(body, ANONYMOUS_REQUEST_BYTES_MAX)).await;
+    let path = head.uri.path();
+    if error.code == Code::Unreachable {
+        tracing::debug!(path, "request temporarily rejected: {error}");
+        return response;
+    }
+    let mut record = calls::record_of(rules::of(path), &head.extensions);
+    if let (Ok(Ok(body)), Some(audited)) = (body, AuditedRequest::of_method(path))
+        && !record.caller.is_empty()
+    {
+        let details = if is_grpc { audited.read_grpc(&body) } else { audited.read_json(&body) };
+        record.details = details.unwrap_or_default();
+    }
+    calls::record_error(audit, record, &error).await;
     response
 }
 
@@ -135,8 +142,8 @@ impl Authorizer {
     }
 
     /// Installs the middleware in front of all routes.
-    pub fn wrap(self, routes: Router) -> Routes {
-        Routes::from(routes.layer(from_fn_with_state(Arc::new(self), auth_middleware)))
+    pub fn wrap(self, routes: Router, audit: Outbox) -> Routes {
+        Routes::from(routes.layer(from_fn_with_state((Arc::new(self), audit), auth_middleware)))
     }
 
     /// Responds to the challenge with which a local client verifies that this process knows the

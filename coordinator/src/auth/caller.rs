@@ -128,15 +128,15 @@ impl Caller {
         matches!(self, Caller::Member(member) if member.role == Role::Peer)
     }
 
+    /// The id in a worker's certificate.
+    pub fn worker_id(&self) -> Option<WorkerId> {
+        let Caller::Member(member) = self else { return None };
+        let id = u128::from_str_radix(&member.name, 16).ok();
+        id.filter(|_| member.role == Role::Worker).map(WorkerId)
+    }
+
     /// Whether the caller may act as this worker.
     pub fn is_worker(&self, worker: WorkerId) -> bool {
-        match self {
-            Caller::Local => true,
-            Caller::Member(member) => {
-                let id = u128::from_str_radix(&member.name, 16);
-                member.role == Role::Worker && id == Ok(worker.0)
-            }
-            Caller::Anonymous => false,
-        }
+        *self == Caller::Local || self.worker_id() == Some(worker)
     }
 }

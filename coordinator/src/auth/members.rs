@@ -21,6 +21,7 @@ use super::random_id;
 use super::view::AccessView;
 use crate::grpc::forward::LEADER_TIMEOUT;
 use crate::live_runs::propose_durably;
+use crate::raft::audit_scope::AuditScope;
 use crate::raft::handle::{Consistency, DriverHandle, DriverInput, Proposal, StateRead};
 
 /// The methods that change something block, and work only on the leader.
@@ -98,6 +99,8 @@ impl Members {
     pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
         check_client_name(&invitation.name)?;
         let Invitation { role, token, max_uses, .. } = invitation;
+        AuditScope::add_detail("name", &invitation.name);
+        AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::Invite(invitation))?;
         let text = match max_uses {
             Some(_) => self.authority.issue_join_token(role, token),
@@ -120,6 +123,9 @@ impl Members {
         let role =
             role.ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
         let (new_id, token) = (MemberId(random_id()?), new_token(lifetime)?);
+        AuditScope::identify(name);
+        AuditScope::add_detail("issuer", &subject.issuer);
+        AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::SignIn {
             new_id,
             name: name.to_owned(),
@@ -151,6 +157,9 @@ impl Members {
         // The caller is anonymous, so a token that no longer works must not cost a write.
         let table = self.driver.read(|state| state.members().clone())?;
         let member = table.check_redemption(token, key).map_err(refusal_error)?;
+        AuditScope::identify(&member.name);
+        AuditScope::add_detail("token_id", token);
+        AuditScope::add_detail("key_id", format!("{:032x}", key.0));
         self.change(MemberChange::Redeem { token, key })?;
         let (role, name) = match member.kind {
             MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),

@@ -4,6 +4,7 @@ pub mod authority;
 pub(crate) mod authorize;
 pub mod caller;
 pub mod credential;
+pub(crate) mod leases;
 pub mod local_token;
 pub mod members;
 pub(crate) mod oidc;

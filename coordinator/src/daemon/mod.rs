@@ -30,14 +30,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::audit::archiver::AuditArchiver;
+use crate::audit::{self, AuditSegments, Outbox};
 use crate::auth::authority::CertificateAuthority;
 use crate::auth::authorize::Authorizer;
+use crate::auth::leases::restrict_workers;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::members::Members;
 use crate::auth::tls;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::grpc::access::AccessGrpc;
+use crate::grpc::audit::AuditGrpc;
 use crate::grpc::blobs::NamedStore;
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
@@ -51,6 +55,7 @@ use crate::namespaces::{ClusterResources, NamespaceRegistry};
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
 use crate::raft::open::{OpenError, OpenLog};
+use crate::raft::peers::Roster;
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
 use crate::{Coordinator, CoordinatorConfig, web};
@@ -109,6 +114,7 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
 
 /// Reports readiness. A coordinator with peers is only listening: it cannot serve without them.
 fn report_ready(address: SocketAddr, data_dir: &Path, is_single_node: bool) {
+    let audit = Outbox::start(driver.clone(), peers.clone(), runtime.handle());
     let status = if is_single_node {
         "serving clients and workers"
     } else {
@@ -145,6 +151,8 @@ fn run_daemon(
         members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
     });
     let backups = backups.transpose()?;
+    let audit_segments =
+        start_audit_archiver(arguments, data_dir, durable, &handle, roster.clone(), runtime)?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
         .with_alerts(AlertMode::Cluster { ui_url: Some(ui_url(arguments, address).into()) });
@@ -201,11 +209,12 @@ fn run_daemon(
         .add_service(WorkerAdminGrpc::server(live))
         .add_service(status)
         .add_service(LoginGrpc::server(identity_providers, member_registry.clone()))
+        .add_service(AuditGrpc::server(driver.clone(), audit_segments))
         .add_service(access_service);
-    let routes = router(routes, members.as_ref(), coordinator.handle(), advertised)?;
+    let routes = router(routes, members.as_ref(), coordinator.handle(), advertised, audit.clone())?;
     let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout);
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
-    let routes = authorizer.wrap(routes.merge(monitor.routes()));
+    let routes = authorizer.wrap(routes.merge(monitor.routes()), audit);
     let tls = tls::acceptor(data_dir, authority, public_certificate)?;
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
@@ -222,12 +231,38 @@ fn router(
     members: Option<&ClusterMember>,
     driver: &DriverHandle,
     advertised: Option<&Address>,
+    audit: Outbox,
 ) -> Result<axum::Router, Error> {
-    let routes = add_reflection_and_health(routes)?;
+    let methods = add_reflection_and_health(routes)?.into_axum_router();
+    let methods = audit::calls::record_calls(restrict_workers(methods, driver.clone()), audit);
     Ok(monitoring::rpc::measure(match members {
-        None => routes.into_axum_router(),
-        Some(members) => members.add_routes(routes, driver, advertised),
+        None => methods,
+        Some(members) => members.add_routes(methods.into(), driver, advertised),
     }))
+}
+
+/// Keeps the audit log in the shared store if there is one, else in the data directory.
+fn start_audit_archiver(
+    arguments: &CoordinatorArguments,
+    data_dir: &Path,
+    shared: Option<&NamedStore>,
+    driver: &DriverHandle,
+    roster: Option<Arc<Roster>>,
+    runtime: &Runtime,
+) -> Result<AuditSegments, Error> {
+    let mut segments = AuditSegments(SharedStore::open(&format!("file://{}", data_dir.display()))?);
+    if let Some(shared) = shared {
+        let local = std::mem::replace(&mut segments, AuditSegments(shared.store.clone()));
+        runtime.block_on(segments.take_over(&local))?;
+    }
+    let archiver = AuditArchiver {
+        driver: driver.clone(),
+        segments: segments.clone(),
+        retention: arguments.keep_audit,
+        roster,
+        runtime: runtime.handle().clone(),
+    };
+    archiver.start().map(|()| segments)
 }
 
 /// A runtime that is never shut down: other threads use it to access the store until the process

@@ -80,13 +80,18 @@ impl WorkerService for WorkerGrpc {
         let next =
             blocking(&self.logs, move |logs| logs.next_removal(worker, after_sequence)).await?;
         let horizon = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
-        let removal = next.map_or_else(v1::Removal::default, |(number, tombstone)| v1::Removal {
-            sequence: number,
-            namespace: tombstone.namespace.to_field(),
-            fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
-            digests: digest_bytes(tombstone.blobs),
-            earliest_output_time: Some(timestamp(tombstone.since)),
-            output_cutoff_time: None,
+        let removal = next.map_or_else(v1::Removal::default, |(sequence, tombstone)| {
+            if !caller.reaches(&tombstone.namespace) {
+                return v1::Removal { sequence, ..<_>::default() };
+            }
+            v1::Removal {
+                sequence,
+                namespace: tombstone.namespace.to_field(),
+                fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
+                digests: digest_bytes(tombstone.blobs),
+                earliest_output_time: Some(timestamp(tombstone.since)),
+                output_cutoff_time: None,
+            }
         });
         Ok(Response::new(v1::Removal { output_cutoff_time: horizon, ..removal }))
     }

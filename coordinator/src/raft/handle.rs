@@ -256,6 +256,17 @@ impl DriverHandle {
         self.run_read(move |state, _| read(state))
     }
 
+    /// Like [`read`](Self::read), without blocking a thread.
+    pub async fn read_async<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State) -> T + Send + 'static,
+    ) -> Result<T, DriverStopped> {
+        let (sender, reply) = tokio::sync::oneshot::channel();
+        let read: StateRead = Box::new(move |state, _| drop(sender.send(read(state))));
+        self.send(DriverInput::Read(read, self.consistency))?;
+        reply.await.map_err(|_| DriverStopped)
+    }
+
     /// Like [`read`](Self::read), with the leased attempts that have started.
     pub fn read_with_running_trials<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where

@@ -75,7 +75,9 @@ impl ClusterBlobs {
     /// Fails unless the caller is the worker that holds a lease.
     pub(super) fn check_lease(&self, caller: &Caller, fence: Fence) -> Result<(), Error> {
         let holder = self.driver.as_ref().map(|driver| {
-            let holder = move |state: &State| Some(state.worker(state.lease(fence)?.worker)?.id);
+            let holder = move |state: &State| {
+                Some(state.scoped_worker_id(state.worker(state.lease(fence)?.worker)?.id))
+            };
             block_in_place(|| driver.cluster().read(holder))
         });
         if holder.transpose()?.flatten().is_some_and(|worker| caller.is_worker(worker)) {
