@@ -1,4 +1,6 @@
 //! Several teams on one cluster.
 
+mod audit;
+mod canaries;
 mod namespaces;
 mod quotas;
