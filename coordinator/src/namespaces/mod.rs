@@ -9,7 +9,7 @@ mod services;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use crossbeam_channel::Receiver;
@@ -158,8 +158,11 @@ impl NamespaceRegistry {
 }
 
 /// Passes a call to the namespace for which it was authorized.
-async fn route(State(registry): State<Arc<NamespaceRegistry>>, request: Request) -> Response {
-    let namespace = request.extensions().get::<Namespace>().cloned().unwrap_or_default();
+async fn route(
+    State(registry): State<Arc<NamespaceRegistry>>,
+    Extension(namespace): Extension<Namespace>,
+    request: Request,
+) -> Response {
     let services = match registry.find(&namespace) {
         Some(services) => Ok(services),
         None => blocking(&registry, move |registry| registry.open_if_exists(&namespace)).await,

@@ -38,7 +38,8 @@ fn with_teams(mut cluster: Cluster) -> Cluster {
 
 fn with_store(pipeline: &str) -> Cluster {
     let project = TestProject::with(pipeline);
-    project.write("store/.gitignore", "*");
+    fs::create_dir(project.path("store")).unwrap();
+    project.write(".dagmarignore", "store");
     let store = Some(format!("file://{}", project.path("store").display()));
     with_teams(Cluster::with_settings(project, ClusterSettings { store, ..Default::default() }))
 }
