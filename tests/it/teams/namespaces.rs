@@ -39,7 +39,7 @@ fn with_teams(mut cluster: Cluster) -> Cluster {
 fn with_store(pipeline: &str) -> Cluster {
     let project = TestProject::with(pipeline);
     fs::create_dir(project.path("store")).unwrap();
-    project.write(".dagmarignore", "store");
+    project.write("store/.gitignore", "*");
     let store = Some(format!("file://{}", project.path("store").display()));
     with_teams(Cluster::with_settings(project, ClusterSettings { store, ..Default::default() }))
 }
@@ -213,7 +213,7 @@ fn a_restore_ends_only_the_run_whose_own_history_has_it() {
 
 #[test]
 fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
-    let cluster = with_store("steps: {a: {command: echo canary}}");
+    let cluster = with_store("steps: {a: {type: stub}}");
     ok(&cluster, "ml", "deploy pipeline.yaml");
     ok(&cluster, "ml", "run pipeline.yaml --run-id finished");
     ok(&cluster, "ml", "pipeline rm pipeline");
@@ -221,11 +221,17 @@ fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
     ok(&cluster, "ml", "rm finished --dry-run");
     assert_refused(&cluster, "default", "namespace rm ml", "is not empty");
     ok(&cluster, "ml", "rm --keep 0");
-    assert!(cluster.project.contains("store/namespaces/ml", "canary"));
+    let has_files = || {
+        walkdir::WalkDir::new(cluster.project.path("store/namespaces"))
+            .into_iter()
+            .flatten()
+            .any(|it| it.file_type().is_file())
+    };
+    assert!(has_files());
     ok(&cluster, "default", "namespace rm ml");
     wait_until("its files are gone", || {
         cluster.project.list("c/namespaces").is_empty().then_some(())
     });
-    assert!(!cluster.project.contains("store/namespaces", "canary"));
+    assert!(!has_files());
     assert_refused(&cluster, "ml", "ls", "ml");
 }
