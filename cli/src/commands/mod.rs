@@ -282,7 +282,9 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
-            Some(action) => worker::execute(session, on, token_file, action),
+            Some(action) => {
+                worker::execute(session, on, token_file, &arguments.daemon.namespaces, action)
+            }
             None => success(dagmar_worker::daemon::run(arguments.daemon.clone())),
         },
         Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),

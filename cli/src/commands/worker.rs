@@ -7,6 +7,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use dagmar_api::WorkerRegistry as _;
 use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
 use dagmar_worker::daemon::WorkerArguments;
 
@@ -58,6 +59,7 @@ pub fn execute(
     session: &Session,
     on: Option<&str>,
     token_file: Option<&Path>,
+    namespaces: &[Namespace],
     action: &WorkerAction,
 ) -> CommandResult {
     let connect = || {
@@ -67,7 +69,7 @@ pub fn execute(
 
     match action {
         WorkerAction::Scale(arguments) => {
-            return scale::execute(session, on, token_file, arguments);
+            return scale::execute(session, on, token_file, namespaces, arguments);
         }
         WorkerAction::Ls { output } => {
             let (_, summaries) = connect()?;

@@ -160,12 +160,14 @@ impl Autoscaler {
 
     fn demand(&self) -> Result<Vec<Demand>, Error> {
         let queue = self.client.queue_by(true)?;
-        let demand = queue.iter().map(|group| Demand {
-            steps: group.step_count,
-            cpu_millis: group.cpu_millis,
-            placement: group.into(),
-            time_limit: group.time_limit.as_ref().map(span),
-        });
+        let namespace = self.template.namespace.to_field();
+        let demand =
+            queue.iter().filter(|group| group.namespace == namespace).map(|group| Demand {
+                steps: group.step_count,
+                cpu_millis: group.cpu_millis,
+                placement: group.into(),
+                time_limit: group.time_limit.as_ref().map(span),
+            });
         Ok(demand.collect())
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{GPUS, MEMORY, Placement};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::{format_requirements, format_span_short};
 use dagmar_common::time::Span;
 
@@ -49,7 +50,10 @@ pub struct WorkerTemplate {
     pub idle_timeout: Span,
     pub lifetime: Span,
     pub labels: Vec<(String, String)>,
+    /// The namespace whose steps the pool runs. It is granted `secrets` and `writable_paths`.
+    pub namespace: Namespace,
     pub secrets: Vec<String>,
+    pub writable_paths: Vec<String>,
     pub resources: Vec<(String, u64)>,
 }
 
@@ -70,7 +74,16 @@ impl WorkerTemplate {
         flags.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
         flags.extend(self.token_file.iter().map(|file| ("--token-file", file.clone())));
         flags.extend(self.labels.iter().map(|(key, value)| ("--label", format!("{key}={value}"))));
-        flags.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
+        let granted = |value: &String| format!("{}:{value}", self.namespace);
+        if self.namespace.is_default() {
+            flags.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
+        } else {
+            flags.push(("--namespace", self.namespace.to_string()));
+            for flag in ["--secret", "--secret-file"] {
+                flags.extend(self.secrets.iter().map(|name| (flag, granted(name))));
+            }
+        }
+        flags.extend(self.writable_paths.iter().map(|path| ("--allow-write", granted(path))));
         flags.extend(
             self.resources.iter().map(|(name, amount)| ("--resource", format!("{name}={amount}"))),
         );

@@ -116,7 +116,18 @@ mod tests {
             labels: vec![("zone".to_owned(), "a".to_owned())],
             secrets: vec!["API_TOKEN".to_owned()],
             resources: vec![("licences".to_owned(), 2)],
+            ..WorkerTemplate::default()
         }
+    }
+
+    #[test]
+    fn the_workers_of_a_namespace_grant_it_what_they_offer() {
+        let (namespace, writable_paths) = ("ml".parse().unwrap(), vec!["/mnt".to_owned()]);
+        let line =
+            WorkerTemplate { namespace, writable_paths, ..worker() }.arguments(&job()).join(" ");
+        let expected =
+            "--namespace ml --secret ml:API_TOKEN --secret-file ml:API_TOKEN --allow-write ml:/mnt";
+        assert!(line.contains(expected), "{line}");
     }
 
     #[test]

@@ -31,7 +31,7 @@ use dagmar_common::lease::{
     FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after,
 };
 use dagmar_common::limits::STEP_PROCESSES_DEFAULT;
-use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
+use dagmar_common::namespace::{Granted, Namespace};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, config, host_name, systemd};
@@ -200,6 +200,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
     StepRights::require();
     let users = TaskUsers::new(&arguments, &data_dir)?;
+    let namespaces = users.served_namespaces(&arguments.namespaces)?;
     let credentials =
         credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
     let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);
@@ -210,7 +211,6 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         resources::with_overrides(arguments.resource.iter().cloned().chain(lifetime).collect());
     let labels = arguments.secrets.labels().into_iter().chain(arguments.label.clone());
     let (events, inputs) = unbounded();
-    let namespaces = users.served_namespaces(&arguments.namespaces, NamespaceSet::All)?;
     let tenants = Tenants {
         arguments: arguments.clone(),
         data_dir: data_dir.clone(),

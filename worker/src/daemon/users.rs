@@ -60,8 +60,6 @@ impl TaskUsers {
             let user = choose(Some(name))?.filter(|_| users.can_separate());
             users.add(namespace, user.ok_or_else(cannot_separate)?)?;
         }
-        // Before the token is spent.
-        users.served_namespaces(&arguments.namespaces, NamespaceSet::All)?;
         if users.can_separate() {
             rustix::process::umask(Mode::from_bits_retain(0o027));
         } else {
@@ -88,17 +86,9 @@ impl TaskUsers {
         !self.named.is_empty()
     }
 
-    /// The namespaces of a worker that has `requested` these, and whose token `allows` those.
-    pub fn served_namespaces(
-        &self,
-        requested: &[Namespace],
-        allows: NamespaceSet,
-    ) -> Result<NamespaceSet, Error> {
-        let wanted = if requested.is_empty() {
-            allows
-        } else {
-            NamespaceSet::named_or_all(requested.to_vec())
-        };
+    /// The namespaces of a worker with these `--namespace` flags.
+    pub fn served_namespaces(&self, requested: &[Namespace]) -> Result<NamespaceSet, Error> {
+        let wanted = NamespaceSet::named_or_all(requested.to_vec());
         match &wanted {
             _ if self.can_separate() => Ok(wanted),
             NamespaceSet::All => Ok(NamespaceSet::single(Namespace::DEFAULT)),
@@ -232,15 +222,8 @@ mod tests {
     #[test]
     fn a_worker_without_a_task_user_serves_one_namespace() {
         let names = |text: &str| Vec::from_iter(text.split_whitespace().flat_map(Namespace::parse));
-        for (requested, allowed, expected) in [
-            ("", "", Some("default")),
-            ("", "ml", Some("ml")),
-            ("ml", "ml etl", Some("ml")),
-            ("", "ml etl", None),
-            ("ml etl", "", None),
-        ] {
-            let allowed = NamespaceSet::named_or_all(names(allowed));
-            let served = without_users().served_namespaces(&names(requested), allowed);
+        for (requested, expected) in [("", Some("default")), ("ml", Some("ml")), ("ml etl", None)] {
+            let served = without_users().served_namespaces(&names(requested));
             assert_eq!(served.ok().map(|it| it.to_field().join(" ")).as_deref(), expected);
         }
     }

@@ -32,12 +32,12 @@ pub struct SecretGrants {
     pub aws_secrets: Vec<Granted<String>>,
 }
 
-pub fn parse_grant(text: &str) -> Result<Granted<String>, Error> {
+fn parse_grant(text: &str) -> Result<Granted<String>, Error> {
     Granted::parse(text, |name| Ok(name.to_owned()))
 }
 
 /// One label for each secret, with the namespaces of all its grants.
-pub fn labels_of<'a>(
+fn labels_of<'a>(
     location: SecretLocation,
     grants: impl IntoIterator<Item = &'a Granted<String>>,
 ) -> Vec<(String, String)> {

@@ -5,8 +5,10 @@ use std::path::Path;
 use clap::Args;
 use dagmar_autoscaler::{Autoscaler, JobScheduler, PoolConfig, SchedulerCommand, WorkerTemplate};
 use dagmar_client::connection::{Address, Scheme};
+use dagmar_client::contexts;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::SecretLocation;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 use dagmar_standalone::signals;
 use dagmar_worker::resources;
@@ -50,6 +52,9 @@ pub struct ScaleArguments {
     /// Secret available on each worker, as an environment variable or a file. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
+    /// Path below which steps can write in a cluster with several namespaces. Can be repeated
+    #[arg(long, value_name = "PATH")]
+    pub allow_write: Vec<String>,
     /// Custom resource of each worker, in addition to CPUs, memory and GPUs. Can be repeated
     #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
     pub resource: Vec<(String, u64)>,
@@ -90,15 +95,25 @@ pub fn execute(
     session: &Session,
     on: Option<&str>,
     token_file: Option<&Path>,
+    namespaces: &[Namespace],
     arguments: &ScaleArguments,
 ) -> CommandResult {
+    let namespace = match namespaces {
+        [] => contexts::selected_namespace(on.unwrap_or_default())?,
+        [only] => only.clone(),
+        _ => {
+            return Err(Error::new(Code::Usage, "an autoscaler serves one namespace")
+                .with_help("one `dagmar worker scale` for each, with its own --pool")
+                .into());
+        }
+    };
     let (endpoints, client) = connect_or_local(on, token_file)?;
     let mut autoscaler = Autoscaler::new(
         client,
         arguments.with.clone(),
         arguments.scheduler_arguments.clone(),
         pool_config(arguments),
-        worker_template(session, arguments, &endpoints.first())?,
+        worker_template(session, arguments, &endpoints.first(), namespace)?,
         session.notices(),
     );
     if arguments.dry_run {
@@ -138,10 +153,11 @@ fn worker_template(
     session: &Session,
     arguments: &ScaleArguments,
     coordinator: &Address,
+    namespace: Namespace,
 ) -> Result<WorkerTemplate, Error> {
     // Not checked by the argument parser, whose error message would echo the value.
-    if arguments.secret.iter().any(|name| name.contains(['=', ','])) {
-        let message = "`--secret` takes the name of one secret, without a value";
+    if arguments.secret.iter().any(|name| name.contains(['=', ',', ':'])) {
+        let message = "`--secret` takes the name of one secret, without a value or a namespace";
         return Err(Error::new(Code::Usage, message));
     }
     if arguments.join.is_none() && coordinator.scheme == Scheme::Https {
@@ -174,6 +190,8 @@ fn worker_template(
         idle_timeout: arguments.idle,
         lifetime: arguments.lifetime,
         labels: arguments.label.clone(),
+        namespace,
+        writable_paths: arguments.allow_write.clone(),
         secrets: arguments.secret.clone(),
         resources: arguments.resource.clone(),
     })
