@@ -181,7 +181,7 @@ fn secrets_exist_only_for_the_namespaces_that_they_are_granted_to() {
         teams.submit_pipeline(&granted, &pipeline);
         assert_eq!(teams.finish(&granted), length);
         teams.submit_pipeline(&other, &pipeline);
-        teams.await_text("why", &other, refusal);
+        teams.await_text(if id == "command" { "show" } else { "why" }, &other, refusal);
     }
     assert!(!teams.0.project.contains("c", "canary-in"));
     set_mode(&files.path(""), 0o755);
