@@ -114,7 +114,6 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
 
 /// Reports readiness. A coordinator with peers is only listening: it cannot serve without them.
 fn report_ready(address: SocketAddr, data_dir: &Path, is_single_node: bool) {
-    let audit = Outbox::start(driver.clone(), peers.clone(), runtime.handle());
     let status = if is_single_node {
         "serving clients and workers"
     } else {
@@ -196,6 +195,7 @@ fn run_daemon(
     };
     let monitor = Monitor::start(subjects, recorder, runtime.handle())?;
     let peers = members.as_ref().map(|members| (members.roster.clone(), members.network.clone()));
+    let audit = Outbox::start(driver.clone(), peers.clone(), runtime.handle());
     let status =
         ClusterGrpc::server(&driver, authority.cluster(), data_dir, peers, monitor.clone());
     let advertised = arguments.advertise.as_ref();
