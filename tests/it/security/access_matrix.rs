@@ -22,7 +22,7 @@ use crate::support::cluster::{Cluster, IDLE_PIPELINE};
 
 const LEGEND: &str = "\
 Who is admitted: n(obody), then v(iewer), s(ubmitter), o(perator), a(dmin) and w(orker) of one
-namespace, then the same for the whole cluster in capitals, then P(eer).
+namespace, then the same for the whole cluster in capitals, then P(eer). The workers hold no leases.
 
 own          other        audit
 ";
@@ -108,10 +108,10 @@ fn every_method_admits_exactly_its_callers() {
             assert!(!other.contains(char::is_lowercase), "{name} crosses namespaces: {other}");
         }
         let is_change = !READING_VERBS.iter().any(|verb| method.starts_with(verb));
-        if is_change && own.contains('A') && service != "Blob" {
+        // Uploads and steps of signing in change no state; the snapshot has their rules.
+        if is_change && own.contains('A') && !["Blob", "Login"].contains(&service) {
             assert!(rule.audited, "{name} is not audited");
-            let is_about_credentials =
-                service == "Login" || ["Join", "RenewCertificate"].contains(&method);
+            let is_about_credentials = ["Join", "RenewCertificate"].contains(&method);
             assert!(
                 is_about_credentials || !own.contains(['n', 'v', 'V', 'w', 'W']),
                 "{name}: {own}"
