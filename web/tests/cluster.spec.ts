@@ -35,6 +35,7 @@ test("the cluster shows why steps wait, and its workers can be drained", async (
   await worker.getByRole("button", { name: "Drain" }).click();
   await expect(worker).toContainText("draining");
   await expectAccessible(page);
+  await expect(page.locator("body")).not.toContainText(/namespace|quota|default/i);
   await worker.getByRole("button", { name: "Undrain" }).click();
   await expect(worker).not.toContainText("draining");
 

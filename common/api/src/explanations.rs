@@ -1,6 +1,7 @@
 //! Explanations as the API describes them.
 
 use dagmar_common::error::Error;
+use dagmar_common::graph::Approvers;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{ApprovalPrompt, ShownFile};
@@ -20,6 +21,8 @@ pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
         truncated: prompt.is_truncated,
         message: prompt.message,
         missing: prompt.missing,
+        role: prompt.approvers.role.map(|role| role.to_string()).unwrap_or_default(),
+        second_person: prompt.approvers.second_person,
     });
     v1::Explanation { path: format_step_path(&path), message, details, awaiting_approval, approval }
 }
@@ -40,7 +43,9 @@ pub fn describe_shown_file(file: &ShownFile) -> v1::Artifact {
 }
 
 fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error> {
-    let v1::ApprovalPrompt { message, artifacts: shown, missing, truncated } = prompt;
+    let v1::ApprovalPrompt { message, artifacts: shown, missing, truncated, role, second_person } =
+        prompt;
+    let approvers = Approvers { role: Approvers::parse_role(&role), second_person };
     let mut files = Vec::new();
     for artifact in shown.into_iter().filter_map(|shown| shown.artifact) {
         files.push(ShownFile {
@@ -49,5 +54,12 @@ fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error>
             is_object: artifact.kind() == ArtifactKind::Object,
         });
     }
-    Ok(ApprovalPrompt { message, request: None, files, missing, is_truncated: truncated })
+    Ok(ApprovalPrompt {
+        message,
+        approvers,
+        request: None,
+        files,
+        missing,
+        is_truncated: truncated,
+    })
 }

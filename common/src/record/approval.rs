@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use bincode::{Decode, Encode};
 
 use crate::data::FileContent;
+use crate::graph::Approvers;
 use crate::scope::Scope;
 use crate::time::WallTime;
 
@@ -13,6 +14,7 @@ use crate::time::WallTime;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApprovalPrompt {
     pub message: String,
+    pub approvers: Approvers,
     /// The state machine cannot read directories, so it returns this, and the service replaces it
     /// with the fields below.
     pub request: Option<ShowRequest>,

@@ -1,6 +1,7 @@
 // Calls the methods of `dagmar.v1` with JSON messages.
 
 import { encodeBase64 } from "@/lib/base64";
+import { getNamespace } from "./namespace";
 import type { StreamingMethods, UnaryMethods } from "./schema";
 import { getToken } from "./token";
 
@@ -59,10 +60,12 @@ export async function overNetwork<T>(
   }
 }
 
-/** Like `fetch`, but sends the token, and throws an `ApiError` unless the request succeeds. */
+/** Like `fetch`, but sends the token and the namespace, and throws an `ApiError` on failure. */
 export async function send(url: string, init: RequestInit = {}): Promise<Response> {
   const headers = new Headers(init.headers);
   headers.set("authorization", `Bearer ${getToken()}`);
+  const namespace = getNamespace();
+  if (namespace) headers.set("dagmar-namespace", encodeURIComponent(namespace));
   const response = await overNetwork(fetch(url, { ...init, headers }), init.signal);
   if (response.ok) return response;
   const body: ErrorBody | undefined = await response.json().catch(() => undefined);

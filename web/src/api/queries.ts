@@ -14,6 +14,7 @@ import {
   type ResponseOf,
   type UnaryMethod,
 } from "./client";
+import { pinNamespace } from "./namespace";
 
 const POLL_INTERVAL_MS = 2000;
 const MAX_RETRY_DELAY_MS = 2000;
@@ -72,8 +73,21 @@ export function useCall<M extends UnaryMethod>(
   return useLoad([method, request], (signal) => call(method, request, signal), options);
 }
 
+async function loadSession(signal: AbortSignal) {
+  const session = await call("WebService/GetSession", {}, signal);
+  pinNamespace(session.namespace);
+  return session;
+}
+
 /** Who the user is, and what this server offers. The shell renders views once it has loaded. */
-export const useSession = () => useCall("WebService/GetSession", {}, { immutable: true });
+export const useSession = () =>
+  useLoad(["WebService/GetSession"], loadSession, { immutable: true });
 
 /** Whether the server has a method, and the user's role allows it. */
 export const useCan = (method: Method) => useSession().data?.methods?.includes(method) ?? false;
+
+/** The namespaces in which the user has a role; none without a cluster. */
+export function useNamespaces(options?: QueryOptions) {
+  const method = "NamespaceService/ListNamespaces";
+  return useCall(method, {}, { ...options, enabled: useCan(method) }).data?.namespaces ?? [];
+}

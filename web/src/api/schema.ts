@@ -43,6 +43,10 @@ export interface UnaryMethods {
     "PoolService/SetPool": { request: SetPoolRequest; response: SetPoolResponse };
     "PoolService/ListPools": { request: ListPoolsRequest; response: ListPoolsResponse };
     "PoolService/RemovePool": { request: RemovePoolRequest; response: RemovePoolResponse };
+    "NamespaceService/CreateNamespace": { request: CreateNamespaceRequest; response: CreateNamespaceResponse };
+    "NamespaceService/ListNamespaces": { request: ListNamespacesRequest; response: ListNamespacesResponse };
+    "NamespaceService/UpdateNamespace": { request: UpdateNamespaceRequest; response: UpdateNamespaceResponse };
+    "NamespaceService/RemoveNamespace": { request: RemoveNamespaceRequest; response: RemoveNamespaceResponse };
     "WorkerAdminService/ListWorkers": { request: ListWorkersRequest; response: ListWorkersResponse };
     "WorkerAdminService/GetQueue": { request: GetQueueRequest; response: GetQueueResponse };
     "WorkerAdminService/DrainWorker": { request: DrainWorkerRequest; response: DrainWorkerResponse };
@@ -57,8 +61,11 @@ export interface UnaryMethods {
     "BlobService/GetCacheSalt": { request: GetCacheSaltRequest; response: GetCacheSaltResponse };
     "AccessService/Join": { request: JoinRequest; response: JoinResponse };
     "AccessService/RenewCertificate": { request: RenewCertificateRequest; response: RenewCertificateResponse };
-    "AccessService/RemoveMember": { request: RemoveMemberRequest; response: RemoveMemberResponse };
     "AccessService/CreateToken": { request: CreateTokenRequest; response: CreateTokenResponse };
+    "AccessService/ListIdentities": { request: ListIdentitiesRequest; response: ListIdentitiesResponse };
+    "AccessService/SetRole": { request: SetRoleRequest; response: SetRoleResponse };
+    "AccessService/Revoke": { request: RevokeRequest; response: RevokeResponse };
+    "AccessService/RemoveMember": { request: RemoveMemberRequest; response: RemoveMemberResponse };
     "ClusterService/GetStatus": { request: GetStatusRequest; response: GetStatusResponse };
     "ClusterService/GetHealth": { request: GetHealthRequest; response: GetHealthResponse };
     "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
@@ -69,6 +76,11 @@ export interface UnaryMethods {
     "PeerService/ReportFailure": { request: ReportFailureRequest; response: ReportFailureResponse };
     "WebService/GetSession": { request: GetSessionRequest; response: GetSessionResponse };
     "WebService/CreateArtifactUrl": { request: CreateArtifactUrlRequest; response: CreateArtifactUrlResponse };
+    "LoginService/GetLoginOptions": { request: GetLoginOptionsRequest; response: GetLoginOptionsResponse };
+    "LoginService/StartDeviceLogin": { request: StartDeviceLoginRequest; response: StartDeviceLoginResponse };
+    "LoginService/StartBrowserLogin": { request: StartBrowserLoginRequest; response: StartBrowserLoginResponse };
+    "LoginService/Login": { request: LoginRequest; response: LoginResponse };
+    "LoginService/Logout": { request: LogoutRequest; response: LogoutResponse };
 }
 
 export interface StreamingMethods {
@@ -91,6 +103,9 @@ export interface components {
             replicaId?: number;
         };
         AddLearnerResponse: Record<string, never>;
+        AllowedLabels: {
+            labels?: components["schemas"]["Label"][];
+        };
         /** @description A user's decision on an approval step. */
         ApprovalDecision: {
             /** @description False if the step was rejected. */
@@ -111,6 +126,10 @@ export interface components {
             missing?: string[];
             /** @description `show` may match more files than `artifacts` has. */
             truncated?: boolean;
+            /** @description The lowest role that may decide on a cluster, such as `operator`; empty for every submitter. */
+            role?: string;
+            /** @description Whoever has submitted, started or retried the run cannot approve on a cluster. */
+            secondPerson?: boolean;
         };
         ApproveStepRequest: {
             runId?: string;
@@ -120,8 +139,6 @@ export interface components {
             reject?: boolean;
             /** @description Recorded with the step, after the caller's name. */
             comment?: string;
-            /** @description The user name of a caller on the coordinator's own machine. Other callers are identified by their credentials. */
-            caller?: string;
         };
         ApproveStepResponse: {
             /** @description The path of the step. */
@@ -246,6 +263,13 @@ export interface components {
         };
         /** @enum {string} */
         AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED";
+        /** @description The code that a browser has returned with, and the values that its sign-in started with. */
+        AuthorizationCode: {
+            code?: string;
+            codeVerifier?: string;
+            redirectUri?: string;
+            nonce?: string;
+        };
         /** @description Runs for a range of partitions, which the coordinator starts a few at a time. */
         Backfill: {
             /** @description Unique in the cluster. */
@@ -305,7 +329,7 @@ export interface components {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
             requestId?: string;
             runId?: string;
-            /** @description Recorded with the run: who cancelled it, and why. */
+            /** @description Recorded with the run, after the caller's name. */
             reason?: string;
             /** @description Skips the finalizers, because another generation of the run follows and will run them. */
             skipFinalizers?: boolean;
@@ -438,6 +462,13 @@ export interface components {
             /** @description For example, that the pipeline is paused. */
             warnings?: string[];
         };
+        CreateNamespaceRequest: {
+            /** @description Up to 32 lowercase letters, digits and `-`, starting with a letter. */
+            name?: string;
+            /** @description The settings that differ from the defaults: a weight of 1, and no quotas. */
+            settings?: components["schemas"]["NamespaceChanges"];
+        };
+        CreateNamespaceResponse: Record<string, never>;
         CreateTokenRequest: {
             /** @description The role that the token grants. */
             role?: components["schemas"]["Role"];
@@ -446,17 +477,31 @@ export interface components {
              * @example 1.5s
              */
             ttl?: string;
-            /** @description How many members may join with the token. Defaults to 1. */
+            /** @description How many machines may join with the token. Defaults to 1. */
             maxUses?: number;
-            /** @description If set, creates an API token for a client with this name, instead of a join token. The client sends it as `authorization: Bearer TOKEN`. */
-            clientName?: string;
+            /** @description The name of the member. Optional for workers. */
+            name?: string;
+            /** @description Creates an API token, for `authorization: Bearer TOKEN`, instead of a join token. */
+            apiToken?: boolean;
+            /** @description Where the role is granted. By default, viewers and submitters get it in `default`, and all others in the whole cluster. */
+            namespaces?: string[];
+            /** @description Grants the role in the whole cluster, including future namespaces. */
+            allNamespaces?: boolean;
+            /** @description The labels that workers may have. If absent, they may have any. */
+            allowedLabels?: components["schemas"]["AllowedLabels"];
+            /** @description If the member exists and has this role, adds a token to it instead of failing. */
+            reuse?: boolean;
         };
         CreateTokenResponse: {
+            /** @description The secret. It cannot be retrieved later. */
             token?: string;
             /** @description The coordinator's address for other machines; empty if it serves this machine only. */
             address?: string;
             /** Format: date-time */
             expireTime?: string;
+            tokenId?: string;
+            /** @description The name of the member. */
+            name?: string;
         };
         DeployPipelineRequest: {
             /** @description Defaults to the `name` in the pipeline. */
@@ -818,6 +863,11 @@ export interface components {
             /** @description Forward: the runs that had the file in their project, and steps that are not traced. */
             untracedRuns?: string[];
         };
+        GetLoginOptionsRequest: Record<string, never>;
+        GetLoginOptionsResponse: {
+            /** @description The name of the identity provider for people; empty if there is none. */
+            provider?: string;
+        };
         GetMetricsRequest: {
             runId?: string;
             /** @description The path of a step, or of a composite or frame to read all steps in it. Empty for the whole run. */
@@ -944,7 +994,7 @@ export interface components {
         GetSessionResponse: {
             /** @description The name that is recorded with the caller's actions. */
             name?: string;
-            /** @description The caller's role, such as `viewer`. Empty for the local user. */
+            /** @description The caller's role in `namespace`, such as `viewer`. Empty without one, and for the local user. */
             role?: string;
             source?: components["schemas"]["RunSource"];
             /** @description For display: the name of the directory or file, or the address of the cluster; may be empty. */
@@ -955,6 +1005,8 @@ export interface components {
             methods?: string[];
             /** @description The server's version of Dagmar. */
             version?: string;
+            /** @description The namespace that the role and the methods apply to: the one that the call names, or else the first in which the caller has a role. */
+            namespace?: string;
         };
         GetStatusRequest: Record<string, never>;
         GetStatusResponse: {
@@ -1122,14 +1174,14 @@ export interface components {
             token?: string;
             /** @description A PKCS #10 request in DER. Only its public key is used. */
             signingRequest?: string;
-            /** @description The user's name. Workers are assigned one by the coordinator. */
-            name?: string;
         };
         JoinResponse: {
             /** @description The member's X.509 certificate, in PEM. */
             certificate?: string;
             /** @description The certificate of the cluster's certificate authority, whose hash is in the token. */
             caCertificate?: string;
+            /** @description The name of the user, or of the worker's fleet. */
+            name?: string;
         };
         /** @description A cache entry with its key. */
         KeyedCacheEntry: {
@@ -1217,6 +1269,11 @@ export interface components {
             /** @description The number of failed steps, including those that are not listed. */
             totalSize?: number;
         };
+        ListIdentitiesRequest: Record<string, never>;
+        ListIdentitiesResponse: {
+            /** @description Sorted by name. */
+            members?: components["schemas"]["MemberSummary"][];
+        };
         ListItemsRequest: {
             runId?: string;
             /** @description The path of a composite. */
@@ -1246,6 +1303,11 @@ export interface components {
         ListMembersResponse: {
             /** @description Empty for a single coordinator. */
             members?: components["schemas"]["Coordinator"][];
+        };
+        ListNamespacesRequest: Record<string, never>;
+        ListNamespacesResponse: {
+            /** @description Sorted by name, with `default` first. */
+            namespaces?: components["schemas"]["NamespaceSummary"][];
         };
         ListPipelineOverviewsRequest: {
             /** @description Only pipelines whose name contains this text, ignoring case. */
@@ -1343,6 +1405,31 @@ export interface components {
             /** @description Identifies the attempt's chunks. The range may also contain those of other attempts. */
             fence?: number;
         };
+        LoginRequest: {
+            /** @description From StartDeviceLogin. */
+            deviceCode?: string;
+            authorizationCode?: components["schemas"]["AuthorizationCode"];
+            /** @description The ID token of a CI job. */
+            idToken?: string;
+        };
+        LoginResponse: {
+            session?: components["schemas"]["LoginSession"];
+            pending?: components["schemas"]["PendingLogin"];
+        };
+        LoginSession: {
+            /** @description An API token, to be sent as `authorization: Bearer TOKEN`. */
+            token?: string;
+            /** Format: date-time */
+            expireTime?: string;
+            /** @description The member's name. */
+            name?: string;
+            /** @description The role in the whole cluster, such as `viewer`; may be empty. */
+            clusterRole?: string;
+            /** @description The roles in single namespaces, sorted by namespace. */
+            namespaceRoles?: components["schemas"]["SessionRole"][];
+        };
+        LogoutRequest: Record<string, never>;
+        LogoutResponse: Record<string, never>;
         /** @description Failed or cancelled tasks that a user declares to have succeeded. */
         MarkSucceeded: {
             /** @description Required. The paths of the steps. */
@@ -1353,6 +1440,23 @@ export interface components {
             };
             /** @description Required. At most 1 KiB. */
             reason?: string;
+        };
+        /** @description A user, an API client or a fleet of workers. */
+        MemberSummary: {
+            id?: string;
+            name?: string;
+            /** @description `user`, `workers`, `sso` or `external`. */
+            kind?: string;
+            roles?: components["schemas"]["RoleGrant"][];
+            /** @description Present for workers whose labels are restricted. */
+            allowedLabels?: components["schemas"]["AllowedLabels"];
+            /** @description The admin who created the member, or the issuer that signed it in. */
+            creator?: string;
+            /** Format: date-time */
+            createTime?: string;
+            revoked?: boolean;
+            /** @description The tokens that have not expired. */
+            tokens?: components["schemas"]["TokenSummary"][];
         };
         /** @description The values of one metric. NaN and infinity are the JSON strings "NaN", "Infinity" and "-Infinity". */
         Metric: {
@@ -1383,6 +1487,51 @@ export interface components {
             kind?: components["schemas"]["OutputKind"];
             /** @description For a step's output: a map keeps only the value of its last item, instead of collecting a list. */
             exported?: boolean;
+        };
+        /** @description Settings to change. An absent field keeps its value. */
+        NamespaceChanges: {
+            /** @description At most 256 bytes. */
+            description?: string;
+            /** @description From 1, the default, to 1000. */
+            weight?: number;
+            /** @description The quota of CPUs, in thousandths. */
+            cpuMillis?: components["schemas"]["QuotaLimit"];
+            gpus?: components["schemas"]["QuotaLimit"];
+            memoryBytes?: components["schemas"]["QuotaLimit"];
+            runs?: components["schemas"]["QuotaLimit"];
+        };
+        /** @description The most that a namespace may use at once. An absent field is unlimited. */
+        NamespaceQuota: {
+            /** @description CPUs, in thousandths. */
+            cpuMillis?: number;
+            gpus?: number;
+            memoryBytes?: number;
+            /** @description Runs in progress, not counting child runs. Further runs are queued. */
+            runs?: number;
+        };
+        /** @description A namespace with its settings and its current usage. */
+        NamespaceSummary: {
+            name?: string;
+            description?: string;
+            /** @description The caller's role in it: viewer, submitter, operator or admin. */
+            role?: string;
+            /** @description Its share of contended workers, relative to other namespaces. */
+            weight?: number;
+            quota?: components["schemas"]["NamespaceQuota"];
+            usage?: components["schemas"]["NamespaceUsage"];
+        };
+        /** @description What the running steps of a namespace have requested, and what waits. */
+        NamespaceUsage: {
+            /** @description CPUs, in thousandths. */
+            cpuMillis?: number;
+            gpus?: number;
+            memoryBytes?: number;
+            /** @description The runs that count towards the quota. */
+            runs?: number;
+            /** @description The runs that wait for the quota. */
+            queuedRuns?: number;
+            /** @description The steps that are ready and have not started. */
+            waitingSteps?: number;
         };
         /** @description The number of steps in a run or a composite, by status. `success` and `fail` nodes are not counted. */
         NodeCounts: {
@@ -1511,14 +1660,17 @@ export interface components {
             runId?: string;
             /** @description Resumes the run instead of pausing it. */
             resume?: boolean;
-            /** @description The user who pauses it, for the run log. */
-            user?: string;
         };
         PauseRunResponse: Record<string, never>;
         PeerAddress: {
             replicaId?: number;
             /** @description Empty if unknown. */
             address?: string;
+        };
+        /** @description The user has not confirmed the device code yet. */
+        PendingLogin: {
+            /** @description The client must add five seconds to its poll interval. */
+            slowDown?: boolean;
         };
         /** @description A pipeline with its latest runs. */
         PipelineOverview: {
@@ -1689,6 +1841,13 @@ export interface components {
             disconnectedWorkerCount?: number;
             /** @description Workers that accept no steps because they are unhealthy. */
             unhealthyWorkerCount?: number;
+            /** @description The namespace of these steps; empty for `default`. */
+            namespace?: string;
+        };
+        /** @description The new value of one quota. */
+        QuotaLimit: {
+            /** @description Absent for no limit. */
+            limit?: number;
         };
         ReadArtifactRequest: {
             selector?: components["schemas"]["ArtifactSelector"];
@@ -1763,6 +1922,8 @@ export interface components {
              * @description Output from before this time belongs to expired runs.
              */
             outputCutoffTime?: string;
+            /** @description The namespace of the files. Empty for `default`. */
+            namespace?: string;
         };
         RemoveCoordinatorRequest: {
             /** @description The coordinator to remove, from ListMembers. */
@@ -1770,10 +1931,14 @@ export interface components {
         };
         RemoveCoordinatorResponse: Record<string, never>;
         RemoveMemberRequest: {
-            /** @description The name in the member's certificate, such as `anna@laptop`. */
-            name?: string;
+            /** @description The member's name or ID. */
+            member?: string;
         };
         RemoveMemberResponse: Record<string, never>;
+        RemoveNamespaceRequest: {
+            name?: string;
+        };
+        RemoveNamespaceResponse: Record<string, never>;
         RemovePipelineRequest: {
             name?: string;
         };
@@ -2000,11 +2165,25 @@ export interface components {
             /** @description Steps that no current worker can run, one line each. */
             warnings?: string[];
         };
+        RevokeRequest: {
+            /** @description The ID of a token, or the name or ID of a member. */
+            name?: string;
+            /** @description Revokes one worker's certificate, and the token with which it has joined. */
+            workerId?: string;
+            /** @description The name in a certificate of an external certificate authority, which need not have been used. */
+            externalName?: string;
+        };
+        RevokeResponse: Record<string, never>;
         /**
          * @description What a caller is allowed to do.
          * @enum {string}
          */
         Role: "ROLE_UNSPECIFIED" | "ROLE_VIEWER" | "ROLE_SUBMITTER" | "ROLE_OPERATOR" | "ROLE_ADMIN" | "ROLE_WORKER" | "ROLE_PEER";
+        RoleGrant: {
+            role?: components["schemas"]["Role"];
+            /** @description Empty for the whole cluster. */
+            namespace?: string;
+        };
         RollBackPipelineRequest: {
             name?: string;
             /** @description Defaults to the version before the current one. */
@@ -2122,6 +2301,10 @@ export interface components {
              * @description The time for which a schedule has started the run, however late it did.
              */
             scheduledTime?: string;
+            /** @description The namespace that owns the run; empty for `default`. Set by the coordinator. */
+            namespace?: string;
+            /** @description Set by the coordinator: who else has caused the run, through an earlier generation, a parent run or a backfill. */
+            otherInitiators?: string[];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -2286,12 +2469,29 @@ export interface components {
             /** @description `exec:NAME`, followed by its settings as a JSON object if it has any. */
             plugin?: string;
         };
+        SessionRole: {
+            namespace?: string;
+            role?: string;
+        };
         SetPoolRequest: {
             name?: string;
             /** @description Required. The number of slots; with 0, no further step starts. */
             size?: number;
         };
         SetPoolResponse: Record<string, never>;
+        SetRoleRequest: {
+            /** @description The member's name or ID. */
+            member?: string;
+            /** @description ROLE_UNSPECIFIED removes the role. */
+            role?: components["schemas"]["Role"];
+            /** @description As in CreateTokenRequest. A removal needs `namespaces` or `all_namespaces`. */
+            namespaces?: string[];
+            allNamespaces?: boolean;
+        };
+        SetRoleResponse: {
+            /** @description The member's roles after the change. */
+            roles?: components["schemas"]["RoleGrant"][];
+        };
         /** @description A file that an approver should look at. */
         ShownArtifact: {
             /** @description Selects the version of the file that the step sees. It names the approval step, and is valid for as long as that step waits. */
@@ -2307,6 +2507,37 @@ export interface components {
             /** @description The line at which the step's function starts, counting from 1; 0 if unknown. */
             line?: number;
             isTruncated?: boolean;
+        };
+        StartBrowserLoginRequest: {
+            /** @description Where the browser returns to. It must be registered at the provider. */
+            redirectUri?: string;
+            /** @description A random text, which the client must compare with the one that the browser returns with. */
+            state?: string;
+            /** @description A random text, which the ID token must contain. */
+            nonce?: string;
+            /** @description The SHA-256 hash of a random code verifier, in base64url. */
+            codeChallenge?: string;
+        };
+        StartBrowserLoginResponse: {
+            authorizationUrl?: string;
+        };
+        StartDeviceLoginRequest: Record<string, never>;
+        StartDeviceLoginResponse: {
+            /** @description A secret for Login. */
+            deviceCode?: string;
+            /** @description What the user enters or confirms at the URL. */
+            userCode?: string;
+            verificationUrl?: string;
+            /**
+             * @description How long the codes are valid.
+             * @example 1.5s
+             */
+            ttl?: string;
+            /**
+             * @description The time to wait before each call of Login.
+             * @example 1.5s
+             */
+            pollInterval?: string;
         };
         StartPipelineRequest: {
             name?: string;
@@ -2514,6 +2745,19 @@ export interface components {
             isCritical?: boolean;
             kind?: components["schemas"]["StepKind"];
         };
+        TokenSummary: {
+            id?: string;
+            /** @description `join`, `api` or `session`. */
+            kind?: string;
+            creator?: string;
+            /** Format: date-time */
+            expireTime?: string;
+            /** @description How many machines have joined with a join token. */
+            useCount?: number;
+            /** @description Zero unless this is a join token. */
+            maxUses?: number;
+            revoked?: boolean;
+        };
         /** @description An MLflow tracking server. */
         TrackerConfig: {
             /** @description Required. The tracking server. */
@@ -2547,6 +2791,11 @@ export interface components {
         UpdateBackfillResponse: {
             backfill?: components["schemas"]["Backfill"];
         };
+        UpdateNamespaceRequest: {
+            name?: string;
+            settings?: components["schemas"]["NamespaceChanges"];
+        };
+        UpdateNamespaceResponse: Record<string, never>;
         WatchRunRequest: {
             runId?: string;
             /** @description Sends every change of every node. By default only the ends of steps are sent, and within maps only those that did not succeed. */
@@ -2600,6 +2849,8 @@ export interface components {
             lostAfter?: string;
             /** @description How it enforces the limits of steps. */
             enforcement?: components["schemas"]["Enforcement"];
+            /** @description Those of the caller's namespaces to which the worker is dedicated; empty if it serves all. */
+            namespaces?: string[];
         };
     };
     responses: never;
@@ -2610,6 +2861,7 @@ export interface components {
 }
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
+export type AllowedLabels = components['schemas']['AllowedLabels'];
 export type ApprovalDecision = components['schemas']['ApprovalDecision'];
 export type ApprovalPrompt = components['schemas']['ApprovalPrompt'];
 export type ApproveStepRequest = components['schemas']['ApproveStepRequest'];
@@ -2623,6 +2875,7 @@ export type AttemptRecord = components['schemas']['AttemptRecord'];
 export type AttemptStatus = components['schemas']['AttemptStatus'];
 export type AttentionItem = components['schemas']['AttentionItem'];
 export type AttentionKind = components['schemas']['AttentionKind'];
+export type AuthorizationCode = components['schemas']['AuthorizationCode'];
 export type Backfill = components['schemas']['Backfill'];
 export type BackfillFilter = components['schemas']['BackfillFilter'];
 export type BackfillState = components['schemas']['BackfillState'];
@@ -2643,6 +2896,8 @@ export type CreateArtifactUrlRequest = components['schemas']['CreateArtifactUrlR
 export type CreateArtifactUrlResponse = components['schemas']['CreateArtifactUrlResponse'];
 export type CreateBackfillRequest = components['schemas']['CreateBackfillRequest'];
 export type CreateBackfillResponse = components['schemas']['CreateBackfillResponse'];
+export type CreateNamespaceRequest = components['schemas']['CreateNamespaceRequest'];
+export type CreateNamespaceResponse = components['schemas']['CreateNamespaceResponse'];
 export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
 export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
 export type DeployPipelineRequest = components['schemas']['DeployPipelineRequest'];
@@ -2691,6 +2946,8 @@ export type GetHealthRequest = components['schemas']['GetHealthRequest'];
 export type GetHealthResponse = components['schemas']['GetHealthResponse'];
 export type GetLineageRequest = components['schemas']['GetLineageRequest'];
 export type GetLineageResponse = components['schemas']['GetLineageResponse'];
+export type GetLoginOptionsRequest = components['schemas']['GetLoginOptionsRequest'];
+export type GetLoginOptionsResponse = components['schemas']['GetLoginOptionsResponse'];
 export type GetMetricsRequest = components['schemas']['GetMetricsRequest'];
 export type GetMetricsResponse = components['schemas']['GetMetricsResponse'];
 export type GetNextRemovalRequest = components['schemas']['GetNextRemovalRequest'];
@@ -2738,10 +2995,14 @@ export type ListBackfillsRequest = components['schemas']['ListBackfillsRequest']
 export type ListBackfillsResponse = components['schemas']['ListBackfillsResponse'];
 export type ListFailuresRequest = components['schemas']['ListFailuresRequest'];
 export type ListFailuresResponse = components['schemas']['ListFailuresResponse'];
+export type ListIdentitiesRequest = components['schemas']['ListIdentitiesRequest'];
+export type ListIdentitiesResponse = components['schemas']['ListIdentitiesResponse'];
 export type ListItemsRequest = components['schemas']['ListItemsRequest'];
 export type ListItemsResponse = components['schemas']['ListItemsResponse'];
 export type ListMembersRequest = components['schemas']['ListMembersRequest'];
 export type ListMembersResponse = components['schemas']['ListMembersResponse'];
+export type ListNamespacesRequest = components['schemas']['ListNamespacesRequest'];
+export type ListNamespacesResponse = components['schemas']['ListNamespacesResponse'];
 export type ListPipelineOverviewsRequest = components['schemas']['ListPipelineOverviewsRequest'];
 export type ListPipelineOverviewsResponse = components['schemas']['ListPipelineOverviewsResponse'];
 export type ListPipelinesRequest = components['schemas']['ListPipelinesRequest'];
@@ -2754,10 +3015,20 @@ export type ListWorkersRequest = components['schemas']['ListWorkersRequest'];
 export type ListWorkersResponse = components['schemas']['ListWorkersResponse'];
 export type LogEnd = components['schemas']['LogEnd'];
 export type LogRange = components['schemas']['LogRange'];
+export type LoginRequest = components['schemas']['LoginRequest'];
+export type LoginResponse = components['schemas']['LoginResponse'];
+export type LoginSession = components['schemas']['LoginSession'];
+export type LogoutRequest = components['schemas']['LogoutRequest'];
+export type LogoutResponse = components['schemas']['LogoutResponse'];
 export type MarkSucceeded = components['schemas']['MarkSucceeded'];
+export type MemberSummary = components['schemas']['MemberSummary'];
 export type Metric = components['schemas']['Metric'];
 export type MetricPoint = components['schemas']['MetricPoint'];
 export type NamedValue = components['schemas']['NamedValue'];
+export type NamespaceChanges = components['schemas']['NamespaceChanges'];
+export type NamespaceQuota = components['schemas']['NamespaceQuota'];
+export type NamespaceSummary = components['schemas']['NamespaceSummary'];
+export type NamespaceUsage = components['schemas']['NamespaceUsage'];
 export type NodeCounts = components['schemas']['NodeCounts'];
 export type NodeRecord = components['schemas']['NodeRecord'];
 export type NodeStatus = components['schemas']['NodeStatus'];
@@ -2775,6 +3046,7 @@ export type PausePipelineResponse = components['schemas']['PausePipelineResponse
 export type PauseRunRequest = components['schemas']['PauseRunRequest'];
 export type PauseRunResponse = components['schemas']['PauseRunResponse'];
 export type PeerAddress = components['schemas']['PeerAddress'];
+export type PendingLogin = components['schemas']['PendingLogin'];
 export type PipelineOverview = components['schemas']['PipelineOverview'];
 export type PipelineRun = components['schemas']['PipelineRun'];
 export type PipelineSummary = components['schemas']['PipelineSummary'];
@@ -2790,6 +3062,7 @@ export type PutCheckpointRequest = components['schemas']['PutCheckpointRequest']
 export type PutCheckpointResponse = components['schemas']['PutCheckpointResponse'];
 export type PythonPipeline = components['schemas']['PythonPipeline'];
 export type QueuedSteps = components['schemas']['QueuedSteps'];
+export type QuotaLimit = components['schemas']['QuotaLimit'];
 export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
 export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
 export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
@@ -2800,6 +3073,8 @@ export type RemoveCoordinatorRequest = components['schemas']['RemoveCoordinatorR
 export type RemoveCoordinatorResponse = components['schemas']['RemoveCoordinatorResponse'];
 export type RemoveMemberRequest = components['schemas']['RemoveMemberRequest'];
 export type RemoveMemberResponse = components['schemas']['RemoveMemberResponse'];
+export type RemoveNamespaceRequest = components['schemas']['RemoveNamespaceRequest'];
+export type RemoveNamespaceResponse = components['schemas']['RemoveNamespaceResponse'];
 export type RemovePipelineRequest = components['schemas']['RemovePipelineRequest'];
 export type RemovePipelineResponse = components['schemas']['RemovePipelineResponse'];
 export type RemovePoolRequest = components['schemas']['RemovePoolRequest'];
@@ -2830,7 +3105,10 @@ export type ResumeRunResponse = components['schemas']['ResumeRunResponse'];
 export type RetentionPolicy = components['schemas']['RetentionPolicy'];
 export type RetryRunRequest = components['schemas']['RetryRunRequest'];
 export type RetryRunResponse = components['schemas']['RetryRunResponse'];
+export type RevokeRequest = components['schemas']['RevokeRequest'];
+export type RevokeResponse = components['schemas']['RevokeResponse'];
 export type Role = components['schemas']['Role'];
+export type RoleGrant = components['schemas']['RoleGrant'];
 export type RollBackPipelineRequest = components['schemas']['RollBackPipelineRequest'];
 export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
 export type RunContext = components['schemas']['RunContext'];
@@ -2849,10 +3127,17 @@ export type RunSummary = components['schemas']['RunSummary'];
 export type RunTransfer = components['schemas']['RunTransfer'];
 export type SecretsConfig = components['schemas']['SecretsConfig'];
 export type ServiceTarget = components['schemas']['ServiceTarget'];
+export type SessionRole = components['schemas']['SessionRole'];
 export type SetPoolRequest = components['schemas']['SetPoolRequest'];
 export type SetPoolResponse = components['schemas']['SetPoolResponse'];
+export type SetRoleRequest = components['schemas']['SetRoleRequest'];
+export type SetRoleResponse = components['schemas']['SetRoleResponse'];
 export type ShownArtifact = components['schemas']['ShownArtifact'];
 export type SourceFile = components['schemas']['SourceFile'];
+export type StartBrowserLoginRequest = components['schemas']['StartBrowserLoginRequest'];
+export type StartBrowserLoginResponse = components['schemas']['StartBrowserLoginResponse'];
+export type StartDeviceLoginRequest = components['schemas']['StartDeviceLoginRequest'];
+export type StartDeviceLoginResponse = components['schemas']['StartDeviceLoginResponse'];
 export type StartPipelineRequest = components['schemas']['StartPipelineRequest'];
 export type StartPipelineResponse = components['schemas']['StartPipelineResponse'];
 export type StateChecksum = components['schemas']['StateChecksum'];
@@ -2869,6 +3154,7 @@ export type SubmitRunRequest = components['schemas']['SubmitRunRequest'];
 export type SubmitRunResponse = components['schemas']['SubmitRunResponse'];
 export type Submitter = components['schemas']['Submitter'];
 export type TimelineRow = components['schemas']['TimelineRow'];
+export type TokenSummary = components['schemas']['TokenSummary'];
 export type TrackerConfig = components['schemas']['TrackerConfig'];
 export type TransferLeadershipRequest = components['schemas']['TransferLeadershipRequest'];
 export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
@@ -2876,6 +3162,8 @@ export type TransferredSteps = components['schemas']['TransferredSteps'];
 export type TriggerKind = components['schemas']['TriggerKind'];
 export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
+export type UpdateNamespaceRequest = components['schemas']['UpdateNamespaceRequest'];
+export type UpdateNamespaceResponse = components['schemas']['UpdateNamespaceResponse'];
 export type WatchRunRequest = components['schemas']['WatchRunRequest'];
 export type WatchRunResponse = components['schemas']['WatchRunResponse'];
 export type WorkerStatus = components['schemas']['WorkerStatus'];

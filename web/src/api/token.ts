@@ -16,10 +16,18 @@ export function consumeUrlToken(): boolean {
   return true;
 }
 
+/** Makes every tab, including this one, drop its token and all that it has loaded. */
+export const forgetToken = () => new BroadcastChannel(KEY).postMessage(null);
+
 /** Lets a new tab get the token from the open tabs of the same origin. */
 export function shareTokenBetweenTabs(onReceive: () => void) {
   const tabs = new BroadcastChannel(KEY);
-  tabs.onmessage = ({ data: received }: MessageEvent<string>) => {
+  tabs.onmessage = ({ data: received }: MessageEvent<string | null>) => {
+    if (received === null) {
+      sessionStorage.removeItem(KEY);
+      location.replace(location.pathname);
+      return;
+    }
     const current = getToken();
     if (current && !received) tabs.postMessage(current);
     if (current || !received) return;

@@ -1,8 +1,8 @@
-import { Compass } from "lucide-preact";
+import { Compass, Lock } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
 import { isForbidden } from "@/api/client";
-import { queryClient, useSession } from "@/api/queries";
+import { queryClient, useCan, useSession } from "@/api/queries";
 import { consumeUrlToken } from "@/api/token";
 import { EmptyState, ErrorNotice, Loading } from "@/components/Feedback";
 import { Card, Page } from "@/components/Page";
@@ -21,9 +21,10 @@ import { ConnectionBanner } from "./ConnectionBanner";
 import { SignIn } from "./SignIn";
 import { TopBar } from "./TopBar";
 
-export function App() {
+export function App({ signInFailure }: { signInFailure?: Error }) {
   const route = useLocation();
   const session = useSession();
+  const canRead = useCan("RunService/ListRuns");
   const main = useRef<HTMLElement>(null);
   const viewKey = route.segments.join("/");
   const shownKey = useRef(viewKey);
@@ -36,8 +37,9 @@ export function App() {
   }, [viewKey]);
 
   let content = <Loading />;
-  if (session.data) content = <View route={route} />;
-  else if (isForbidden(session.error)) content = <SignIn />;
+  if (canRead) content = <View route={route} />;
+  else if (session.data) content = <NoAccess namespace={session.data.namespace} />;
+  else if (isForbidden(session.error)) content = <SignIn failure={signInFailure} />;
   else if (session.error) content = <Failure error={session.error} />;
   return (
     <RouteContext.Provider value={route}>
@@ -90,6 +92,16 @@ function View({ route }: { route: Route }) {
     </Page>
   );
 }
+
+const NoAccess = ({ namespace }: { namespace?: string }) => (
+  <Page title="No access">
+    <Card flush>
+      <EmptyState icon={Lock} title={`You have no role in a namespace named ${namespace}`}>
+        Choose another namespace above, or ask an admin for access.
+      </EmptyState>
+    </Card>
+  </Page>
+);
 
 const Failure = ({ error }: { error: Error }) => (
   <Page title="This page cannot be shown">

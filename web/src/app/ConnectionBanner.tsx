@@ -56,6 +56,7 @@ function useSignOutOnRefusal() {
     const SESSION = "WebService/GetSession";
     return queryClient.getQueryCache().subscribe((event) => {
       if (event.type !== "updated" || event.action.type !== "error") return;
+      if (!queryClient.getQueryData([SESSION])) return;
       if (event.query.queryKey[0] === SESSION || !isForbidden(event.action.error)) return;
       call(SESSION, {}).catch((error) => {
         if (isForbidden(error)) queryClient.resetQueries();
@@ -67,5 +68,5 @@ function useSignOutOnRefusal() {
 function urlOn(address: string): string {
   // Coordinators serve plain HTTP only on loopback.
   const scheme = /^(127\.|localhost|\[::1\])/.test(address) ? "http" : "https";
-  return `${scheme}://${address}/#${portableTokenFragment()}${location.hash.slice(1)}`;
+  return `${scheme}://${address}/${location.search}#${portableTokenFragment()}${location.hash.slice(1)}`;
 }

@@ -1,12 +1,15 @@
-import { FileArchive, Folder, Moon, Search, Server, Sun, User } from "lucide-preact";
+import { FileArchive, Folder, LogOut, Moon, Search, Server, Sun, User } from "lucide-preact";
 import { useEffect, useState } from "preact/hooks";
 import type { GetSessionResponse } from "@/api/schema";
+import { signOut } from "@/api/sso";
+import { getToken } from "@/api/token";
 import { Button } from "@/components/Button";
 import { Meta } from "@/components/Page";
 import { classes } from "@/lib/classes";
 import { urls, useRoute } from "@/lib/router";
 import { setTheme, useTheme } from "@/lib/theme";
 import { JumpDialog } from "./JumpDialog";
+import { NamespaceSwitcher } from "./NamespaceSwitcher";
 import styles from "./TopBar.module.css";
 
 const SOURCES = {
@@ -51,6 +54,7 @@ export function TopBar({ session, onSkip }: { session?: GetSessionResponse; onSk
         <img src="./favicon.svg" alt="" width={26} height={26} />
         <span class="wide-only">Dagmar</span>
       </a>
+      {session && <NamespaceSwitcher current={session.namespace} />}
       {session && (
         <nav class={styles.links} aria-label="Main">
           {link("Home", urls.home(), ["", "pipeline"])}
@@ -92,6 +96,9 @@ export function TopBar({ session, onSkip }: { session?: GetSessionResponse; onSk
           label={`Use the ${otherTheme} theme`}
           onClick={() => setTheme(otherTheme)}
         />
+        {session?.isCoordinator && getToken() && (
+          <Button variant="quiet" icon={LogOut} label="Sign out" onClick={signOut} />
+        )}
       </div>
       {session && isJumping && <JumpDialog onClose={() => setJumping(false)} />}
     </header>

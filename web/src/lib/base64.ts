@@ -2,6 +2,9 @@
 
 export const encodeBase64 = (bytes: Uint8Array) => btoa(String.fromCharCode(...bytes));
 
+export const encodeBase64Url = (bytes: Uint8Array) =>
+  encodeBase64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+
 const native = Uint8Array as { fromBase64?: (text: string) => Uint8Array<ArrayBuffer> };
 
 export function decodeBase64(text: string): Uint8Array<ArrayBuffer> {

@@ -73,10 +73,11 @@ impl RunRow {
     /// of its scope.
     pub(super) fn approval_prompt(&self, row: u32) -> Option<ApprovalPrompt> {
         let message = self.approval_message(row)?;
-        let patterns = self.bind_show(row, self.wait_at(row)?).ok()?;
+        let wait @ &Wait::Approval { approvers, .. } = self.wait_at(row)? else { return None };
+        let patterns = self.bind_show(row, wait).ok()?;
         let request = (!patterns.is_empty())
             .then(|| ShowRequest { patterns, scope: scope::of_node(self, row) });
-        Some(ApprovalPrompt { message, request, ..ApprovalPrompt::default() })
+        Some(ApprovalPrompt { message, approvers, request, ..ApprovalPrompt::default() })
     }
 
     /// The entries of `show` with the values of the node's scope.

@@ -1,6 +1,7 @@
 import { Check, Hand, X } from "lucide-preact";
 import { useState } from "preact/hooks";
 import { useAction } from "@/api/actions";
+import { useSession } from "@/api/queries";
 import type { ApprovalPrompt, ShownArtifact } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { ErrorNotice, Notice } from "@/components/Feedback";
@@ -34,6 +35,7 @@ export function ApprovalCard({ runId, path, prompt = {} }: Props) {
       <div class={classes(styles.approval, artifacts.length > 0 && styles.beside)}>
         <div class="stack">
           <p class={styles.question}>{message || "Should the run continue?"}</p>
+          <Approvers {...prompt} />
           {missing.length > 0 && (
             <Notice tone="warning">
               This approval names <code>{missing.join(", ")}</code>, but no earlier step stored a
@@ -57,6 +59,18 @@ export function ApprovalCard({ runId, path, prompt = {} }: Props) {
         <Decision key={`${runId}/${path}`} runId={runId} path={path} />
       </div>
     </Card>
+  );
+}
+
+/** Who may decide, if not every submitter. Only a cluster enforces this. */
+function Approvers({ role, secondPerson }: ApprovalPrompt) {
+  const isCluster = useSession().data?.source === "RUN_SOURCE_CLUSTER";
+  if (!isCluster || !(role || secondPerson)) return null;
+  return (
+    <p class="muted small">
+      {role && `A decision needs at least the role ${role}. `}
+      {secondPerson && "A second person must approve, not whoever started this run."}
+    </p>
   );
 }
 

@@ -4,6 +4,7 @@ import { Meta, Page } from "@/components/Page";
 import { Coordinators } from "./Coordinators";
 import { Pools } from "./Pools";
 import { Queue } from "./Queue";
+import { Quota } from "./Quota";
 import { Tiles } from "./Tiles";
 import { Workers } from "./Workers";
 
@@ -28,6 +29,7 @@ export function Cluster() {
         workers={workers.data && (workers.data.workers ?? [])}
         queue={queue.data && (queue.data.groups ?? [])}
       />
+      <Quota />
       <Workers query={workers} />
       <div class="columns">
         <div class="stack">

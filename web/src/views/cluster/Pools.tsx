@@ -1,4 +1,5 @@
 import { TriangleAlert } from "lucide-preact";
+import { inNamespace } from "@/api/namespace";
 import { useCall } from "@/api/queries";
 import type { Pool } from "@/api/schema";
 import { Loaded } from "@/components/Feedback";
@@ -26,7 +27,7 @@ export function Pools() {
           ) : (
             <p class={styles.remark}>
               A pool limits how many steps run at once. To define one, run{" "}
-              <code>dagmar pool set NAME SIZE</code>.
+              <code>{inNamespace("dagmar pool set NAME SIZE")}</code>.
             </p>
           )
         }
@@ -48,7 +49,7 @@ function PoolItem({ pool: { name, size, usedCount = 0, waitingCount, holders } }
             not defined
           </Tag>
           <p class="muted">
-            To define it, run <code>dagmar pool set {name} SIZE</code>.
+            To define it, run <code>{inNamespace(`dagmar pool set ${name} SIZE`)}</code>.
           </p>
         </>
       ) : (

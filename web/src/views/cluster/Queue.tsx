@@ -17,7 +17,7 @@ export function Queue({ query }: { query: Loadable<GetQueueResponse> }) {
           groups ? (
             <ul class={styles.list}>
               {groups.map((group) => (
-                <Group key={listNeeds(group).join()} group={group} />
+                <Group key={[group.namespace, ...listNeeds(group)].join()} group={group} />
               ))}
             </ul>
           ) : (
@@ -34,7 +34,8 @@ function Group({ group }: { group: QueuedSteps }) {
   return (
     <li>
       <p>
-        <strong>{plural(stepCount, "step")}</strong> {stepCount === 1 ? "needs" : "each need"}{" "}
+        <strong>{plural(stepCount, "step")}</strong>
+        {group.namespace && ` of ${group.namespace}`} {stepCount === 1 ? "needs" : "each need"}{" "}
         {formatList(listNeeds(group))}
       </p>
       {needsOtherWorker(group) ? (

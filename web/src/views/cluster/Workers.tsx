@@ -82,6 +82,9 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
           <tr key={worker.workerId} class={styles.worker}>
             <th scope="row">
               <div class="name truncate">{worker.name}</div>
+              {worker.namespaces && (
+                <div class="muted small">only {worker.namespaces.join(", ")}</div>
+              )}
             </th>
             <td>
               <Health worker={worker} />

@@ -1,6 +1,6 @@
 // What workers have and steps need, in words.
 
-import type { Label, QueuedSteps, WorkerSummary } from "@/api/schema";
+import type { Label, NamespaceSummary, QueuedSteps, WorkerSummary } from "@/api/schema";
 import { formatCount, formatSize, plural } from "@/lib/format";
 
 export interface Usage {
@@ -36,6 +36,22 @@ export function usageOf(worker: WorkerSummary): Usage[] {
   // What every worker has comes first, so that it lines up in a table.
   others.sort((a, b) => Number(b.name === "memory") - Number(a.name === "memory"));
   return [cpuUsage([worker]), ...others];
+}
+
+/** The resources that a namespace's quota limits. */
+export function quotaUsage({ quota = {}, usage = {} }: NamespaceSummary): Usage[] {
+  const limited = (name: string, field: keyof typeof quota, unit = 1) => {
+    const total = quota[field];
+    return total === undefined
+      ? []
+      : { name, used: (usage[field] ?? 0) / unit, total: total / unit };
+  };
+  return [
+    limited(CPUS, "cpuMillis", 1000),
+    limited("memory", "memoryBytes"),
+    limited("gpus", "gpus"),
+    limited("Live runs", "runs"),
+  ].flat();
 }
 
 /** `1.5 of 4`, or `2.0 of 16.0 GiB`. */

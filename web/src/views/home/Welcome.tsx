@@ -1,15 +1,19 @@
+import { inNamespace } from "@/api/namespace";
 import { CopyButton } from "@/components/Button";
 import { Card } from "@/components/Page";
 import styles from "./Welcome.module.css";
 
-const FIRST_STEPS = [
-  { purpose: "Create an example pipeline", command: "dagmar init" },
-  { purpose: "Run it", command: "dagmar run pipeline.yaml" },
-];
-const DEPLOY = {
-  purpose: "Deploy it, to run it on a schedule or from this page",
-  command: "dagmar deploy pipeline.yaml",
-};
+function firstSteps(isCluster: boolean) {
+  const steps = [
+    { purpose: "Create an example pipeline", command: "dagmar init" },
+    { purpose: "Run it", command: inNamespace("dagmar run pipeline.yaml") },
+  ];
+  const deploy = {
+    purpose: "Deploy it, to run it on a schedule or from this page",
+    command: inNamespace("dagmar deploy pipeline.yaml"),
+  };
+  return isCluster ? [...steps, deploy] : steps;
+}
 
 /** Home before the first run. */
 export function Welcome({ isCluster }: { isCluster: boolean }) {
@@ -22,7 +26,7 @@ export function Welcome({ isCluster }: { isCluster: boolean }) {
           <p class="muted">Your pipelines appear here as soon as they run.</p>
         </div>
         <ol class="stack">
-          {(isCluster ? [...FIRST_STEPS, DEPLOY] : FIRST_STEPS).map(({ purpose, command }) => (
+          {firstSteps(isCluster).map(({ purpose, command }) => (
             <li key={command} class="small">
               {purpose}
               <div class={styles.command}>

@@ -2,6 +2,7 @@ import { ArrowDownToLine, Clock, Download, Radio, ScrollText, TextWrap } from "l
 import type { RefObject } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { useLiveRun } from "@/api/live-run";
+import { inNamespace } from "@/api/namespace";
 import { Button } from "@/components/Button";
 import { EmptyState, ErrorNotice, Loading, Notice } from "@/components/Feedback";
 import { Card } from "@/components/Page";
@@ -121,7 +122,7 @@ const NoOutput = ({ isLive }: { isLive: boolean }) => (
 const TooLong = ({ target }: { target: string }) => (
   <Notice tone="warning">
     This is only the start of a very long log. Open the log of a single step, or run{" "}
-    <code>dagmar logs {target}</code>.
+    <code>{inNamespace(`dagmar logs ${target}`)}</code>.
   </Notice>
 );
 

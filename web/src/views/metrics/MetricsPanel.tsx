@@ -1,5 +1,6 @@
 import { ChartLine } from "lucide-preact";
 import { useLiveRun } from "@/api/live-run";
+import { inNamespace } from "@/api/namespace";
 import { Chart, ChartGrid } from "@/components/chart";
 import { EmptyState, Loaded, Message, Notice } from "@/components/Feedback";
 import { Card } from "@/components/Page";
@@ -46,7 +47,8 @@ function Content(props: LoadedMetrics & { path: string }) {
           {!hasAllAttempts && `Only the first ${formatCount(MAX_ATTEMPTS)} steps are shown. `}
           {!hasAllSeries &&
             `At most ${MAX_CHARTS} charts are shown, with the first ${MAX_LINES} lines of each. `}
-          Open a step for its curves, or run <code>dagmar metrics {runId}</code> for all values.
+          Open a step for its curves, or run <code>{inNamespace(`dagmar metrics ${runId}`)}</code>{" "}
+          for all values.
         </Notice>
       )}
       {stats.length > 0 && <Tiles stats={stats} path={path} />}

@@ -1,5 +1,6 @@
 import { CirclePause, History, Info } from "lucide-preact";
 import { useState } from "preact/hooks";
+import { inNamespace } from "@/api/namespace";
 import { useCan } from "@/api/queries";
 import type { GetPipelineResponse } from "@/api/schema";
 import { Button } from "@/components/Button";
@@ -88,7 +89,7 @@ function DeploymentHint() {
     <Meta icon={Info} label="Deployment">
       Not deployed. For schedules, backfills and a Run button,{" "}
       {!hasCluster && <Message text="start a cluster with `dagmar dev` and " />}
-      <Message text="use `dagmar deploy FILE`." />
+      use <code>{inNamespace("dagmar deploy FILE")}</code>.
     </Meta>
   );
 }

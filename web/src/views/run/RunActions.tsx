@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 import { useAction } from "@/api/actions";
 import { newRequestId } from "@/api/client";
 import { useLiveRun } from "@/api/live-run";
-import { useCan, useSession } from "@/api/queries";
+import { useCan } from "@/api/queries";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
 import { Field } from "@/components/Form";
@@ -37,7 +37,6 @@ export function RunActions() {
 /** One button pauses and resumes, so that it keeps the focus. */
 function PauseButton() {
   const { runId, summary } = useLiveRun();
-  const user = useSession().data?.name;
   const pause = useAction("RunService/PauseRun", { onError: toast });
   const resume = useAction("RunService/ResumeRun", { onError: toast });
   const isStopped = summary.state === "RUN_STATE_PAUSED" || isInterrupted(summary);
@@ -46,7 +45,7 @@ function PauseButton() {
   const toggle = () => {
     const request = { requestId: newRequestId(), runId };
     if (isStopped) resume.run(request);
-    else pause.run({ ...request, user });
+    else pause.run(request);
   };
   return (
     <Button
@@ -75,11 +74,9 @@ function CancelButton() {
 
 function CancelDialog({ onClose }: { onClose: () => void }) {
   const { runId } = useLiveRun();
-  const user = useSession().data?.name;
   const [comment, setComment] = useState("");
   const cancel = useAction("RunService/CancelRun", { onSuccess: onClose });
-  const who = user ? `cancelled by ${user}` : "cancelled from the web UI";
-  const reason = comment.trim() ? `${who}: ${comment.trim()}` : who;
+  const reason = comment.trim();
   return (
     <Dialog
       title={`Cancel ${runId}?`}

@@ -1,4 +1,5 @@
 import { ListChecks, SearchX } from "lucide-preact";
+import { inNamespace } from "@/api/namespace";
 import { useLoad } from "@/api/queries";
 import { EmptyState, Loaded } from "@/components/Feedback";
 import { Card } from "@/components/Page";
@@ -65,7 +66,7 @@ function NoRuns({ hasOlder }: { hasOlder: boolean }) {
   }
   return (
     <EmptyState icon={ListChecks} title="No runs yet">
-      To start one, run <code>dagmar run FILE</code>.
+      To start one, run <code>{inNamespace("dagmar run FILE")}</code>.
     </EmptyState>
   );
 }

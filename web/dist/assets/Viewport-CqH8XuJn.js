@@ -1,1 +1,0 @@
-import{F as e,Jt as t,Kt as n,hr as r,jt as i,sr as a}from"./index-D3yNU8lS.js";function o({artifact:i,isTruncated:o,grows:c,children:l}){return a(r,{children:[a(n,{label:`Preview of ${i.path}`,class:t(e.viewport,c&&e.grows),children:l}),o&&a(s,{})]})}var s=()=>a(i,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
