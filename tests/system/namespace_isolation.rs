@@ -124,10 +124,11 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
         "for it in HOME TMPDIR XDG_CACHE_HOME; do mkdir $(printenv $it)/x 2>&- || echo $it; done";
     let found = ["ml/a", "ml/b", "etl/a"].map(|name| teams.shell(name, script));
     assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
-    teams.0.project.write("work.py", "import os\ndef f(): os.mkdir(os.path.expanduser('~/x'))");
-    for name in ["ml/c", "ml/d"] {
+    let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/self/cmdline').read())";
+    teams.0.project.write("work.py", &format!("import os\ndef f(): {body}"));
+    for (name, is_forked) in [("ml/c", false), ("ml/d", true), ("ml/e", true), ("etl/c", false)] {
         teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
-        teams.finish(name);
+        assert_eq!(teams.finish(name).contains("forkserver"), is_forked, "{name}");
     }
     assert_success(teams.dagmar("rm", "etl/a"));
     let homes = || teams.0.project.list("w/namespaces/etl/homes");
@@ -227,6 +228,19 @@ fn results_are_cached_within_a_namespace() {
         teams.finish(name)
     });
     assert!(second.contains(&first) && !other.contains(&first), "{first} {second} {other}");
+}
+
+#[test]
+fn a_store_that_steps_could_read_is_refused() {
+    let (mut teams, store) = (Teams::start(&[], &[]), TestProject::new());
+    set_mode(&store.path(""), 0o755);
+    Cluster::kill(&mut teams.0.coordinator);
+    teams.0.settings.store = Some(format!("file://{}", store.path("").display()));
+    teams.0.start_coordinator();
+    teams.submit("ml/open", json!({"command": "true"}));
+    teams.await_text("why", "ml/open", "could read the files of other namespaces");
+    set_mode(&store.path(""), 0o750);
+    teams.shell("etl/closed", "true");
 }
 
 #[test]

@@ -60,6 +60,11 @@ impl StepRights {
         })
     }
 
+    /// Whether its user must be kept from what belongs to other namespaces.
+    pub fn is_separated(&self) -> bool {
+        self.user.is_some() && self.confinement.is_some()
+    }
+
     pub fn enter(self: &Arc<Self>) -> Entered {
         Entered { previous: CURRENT.replace(Some(self.clone())), _not_send: PhantomData }
     }

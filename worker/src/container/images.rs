@@ -13,8 +13,7 @@ use crate::run_as::{self, StepRights};
 /// The identity that a step would record for an image; None if this host cannot tell before the
 /// step runs. Must be called outside of an async runtime.
 pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
-    let rights = StepRights::current();
-    let has_broker = rights.user.is_some() && rights.confinement.is_some();
+    let has_broker = StepRights::current().is_separated();
     if has_broker && is_reference(name) && !apptainer::is_own_image(name) {
         return container_engine::local_image_digests(name).into_iter().next();
     }

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use dagmar_supervisor::sync::lock;
 use tokio::runtime::Runtime;
 use tonic::{Response, Status};
 
-use crate::run_as;
+use crate::run_as::{self, StepRights};
 use crate::stages::{RemoteStore, is_transient};
 
 /// How long files go through the coordinator before this host looks for a usable store again.
@@ -118,6 +118,7 @@ impl ClusterStore {
         if let Some((_, store)) = self.known_store().filter(|(known, _)| *known == description) {
             return Ok(store);
         }
+        check_is_private(&description.url)?;
         let store = if description.url.is_empty() {
             None
         } else {
@@ -145,6 +146,18 @@ impl ClusterStore {
         let mut cached = lock(&self.cached);
         (cached.store, cached.bypassed_at) = (None, Some(Instant::now()));
         true
+    }
+}
+
+/// Fails if the store is a directory in which steps could read the files of all namespaces.
+fn check_is_private(url: &str) -> Result<(), Error> {
+    let can_enter = |directory| run_as::impersonate(|| Path::new(directory).join(".").exists());
+    match url.strip_prefix("file://") {
+        Some(directory) if StepRights::current().is_separated() && can_enter(directory) => {
+            let message = format!("steps could read the files of other namespaces in {directory}");
+            Err(Error::new(Code::Forbidden, message).with_help(format!("chmod o= {directory}")))
+        }
+        _ => Ok(()),
     }
 }
 

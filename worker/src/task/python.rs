@@ -139,6 +139,8 @@ pub struct PythonSdk {
     library: PathBuf,
     /// The worker's own directory for Python.
     own_dir: PathBuf,
+    /// The part of it that steps can write.
+    preload_dir: PathBuf,
     /// The virtual environment in which the worker was started.
     virtual_env: Option<PathBuf>,
     /// The directory of the environments that are built for steps; all workers of a user share it.
@@ -207,13 +209,26 @@ impl PythonSdk {
         let own_dir = root.join("python");
         fs::create_dir_all(&own_dir)?;
         let own_dir = fs::canonicalize(own_dir)?;
+        let mut preload_dir = own_dir.clone();
+        if let Some(user) = run_as::current() {
+            preload_dir.push("preload");
+            fs::create_dir_all(&preload_dir)?;
+            user.chown_tree(&preload_dir)?;
+        }
         let library = shared.and_then(|dir| install_library(dir).ok());
         let library = library.map_or_else(|| install_library(&own_dir), Ok)?;
         let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
         let virtual_env =
             inherited.iter().find(is_virtual_env).map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::cache_dir(inherited, root);
-        Ok(PythonSdk { library, own_dir, virtual_env, environments, in_place: PathBuf::new() })
+        Ok(PythonSdk {
+            library,
+            own_dir,
+            preload_dir,
+            virtual_env,
+            environments,
+            in_place: PathBuf::new(),
+        })
     }
 
     /// The interpreter of the tasks that select none.
@@ -227,9 +242,9 @@ impl PythonSdk {
         install_library(&self.own_dir)
     }
 
-    /// The path of a file that only this worker uses.
-    pub(super) fn own_file(&self, name: &str) -> PathBuf {
-        self.own_dir.join(name)
+    /// The path of a file that a step writes for a fork server.
+    pub(super) fn preload_file(&self, name: &str) -> PathBuf {
+        self.preload_dir.join(name)
     }
 
     /// Names the project that outlives its trials.

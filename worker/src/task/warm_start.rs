@@ -88,7 +88,7 @@ impl ColdSteps {
             key.extend(version_files(&task_directory(&start.task, project), top));
         }
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
-        let file = python.own_file(&name);
+        let file = python.preload_file(&name);
         argv.push(file.as_os_str().as_bytes());
         argv.push(shared_project);
         additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
