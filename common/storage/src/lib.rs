@@ -11,6 +11,8 @@ pub mod credential_files;
 pub mod disk_space;
 pub mod files;
 mod gitignore;
+#[cfg(test)]
+mod golden_tests;
 pub mod hash_memo;
 mod item_catalog;
 pub mod log_segments;

@@ -226,4 +226,12 @@ mod tests {
             assert_eq!(search(&store, 0..99, 99).await, (vec![1, 8], 1));
         }
     }
+
+    #[test]
+    fn a_segment_matches_the_golden_file() {
+        let records = [AuditOutcome::Succeeded, AuditOutcome::Denied, AuditOutcome::Failed]
+            .map(|outcome| AuditRecord { outcome, ..record(7) });
+        let golden = dagmar_golden::frozen("audit-segment-v1.bin", &encode(&records));
+        assert_eq!(decode(&golden).unwrap(), records);
+    }
 }

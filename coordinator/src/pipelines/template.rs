@@ -163,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn stored_form_is_stable() {
-        let body = [&[7; 32][..], b"\x01t\x01\x01n\x011\x03\x22\x01p"].concat();
-        assert_eq!(template().encode(), envelope::seal(EnvelopeKind::PipelineTemplate, 1, &body));
+    fn a_template_matches_the_golden_file() {
+        let golden = dagmar_golden::frozen("pipeline-template-v1.bin", &template().encode());
+        assert_eq!(Template::decode(&golden), Ok(template()));
     }
 
     #[test]

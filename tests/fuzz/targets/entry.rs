@@ -9,8 +9,7 @@ use dagmar_coordinator_core::stored::{
     decode_batch, decode_parameters, encode_batch, encode_parameters,
 };
 
-const GOLDEN_BATCH: &[u8] =
-    include_bytes!("../../../coordinator/core/src/stored/golden/batch-v1.bin");
+const GOLDEN_BATCH: &[u8] = include_bytes!("../../golden/files/batch-v1.bin");
 
 /// Encoded batches without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -8,10 +8,8 @@ use dagmar_common::record::archive_format::{
 };
 use dagmar_common::record::{RunLogEntry, unfold};
 
-const MANIFEST: &[u8] =
-    include_bytes!("../../../common/src/record/archive_format/golden/manifest-v1.bin");
-const SEGMENT: &[u8] =
-    include_bytes!("../../../common/src/record/archive_format/golden/segment-v1.bin");
+const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v1.bin");
+const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v1.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -4,8 +4,7 @@ use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 use dagmar_coordinator_core::State;
 
 /// One chunk in its envelope.
-pub const GOLDEN_SNAPSHOT: &[u8] =
-    include_bytes!("../../../coordinator/core/src/stored/golden/snapshot-v1.bin");
+pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v1.bin");
 
 /// Encoded chunks without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

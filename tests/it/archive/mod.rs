@@ -2,6 +2,7 @@
 
 pub mod bundles;
 pub mod directories;
+pub mod golden;
 pub mod newer_formats;
 pub mod prerelease_formats;
 pub mod remove;

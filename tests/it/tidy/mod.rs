@@ -4,6 +4,7 @@ mod alerts;
 mod cores;
 mod dependencies;
 mod docs;
+mod formats;
 mod mutants;
 mod paths;
 

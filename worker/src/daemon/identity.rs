@@ -143,4 +143,13 @@ mod tests {
         let result = next_incarnation(directory.path(), &lock, None);
         assert_eq!(result.map_err(|it| it.code), Err(Code::Damaged));
     }
+
+    #[test]
+    fn an_identity_matches_the_golden_file() {
+        let directory = TempDir::new().unwrap();
+        start_worker(&directory, Some(WorkerId(258)));
+        let written = fs::read(directory.path().join(FILE)).unwrap();
+        let golden = dagmar_golden::frozen("worker-identity-v1.bin", &written);
+        assert_eq!(decode(&golden), Ok((258, 1)));
+    }
 }

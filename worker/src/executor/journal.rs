@@ -213,4 +213,18 @@ mod tests {
         journal.add(vec![entry(5, 4)]).unwrap();
         assert_eq!(fences(&path), [(1, 1), (3, 1), (4, 4), (5, 4)]);
     }
+
+    #[test]
+    fn a_journal_matches_the_golden_file() {
+        let mut written =
+            JournalEntry { gpus: vec!["GPU-7".to_owned()], pool: Some(9), ..entry(2, 3) };
+        written.start.name.namespace = "ml".parse().unwrap();
+        let (file, mut bytes) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
+        seal(&mut StartEncoder::default(), std::slice::from_ref(&written), &mut bytes);
+        fs::write(&file, dagmar_golden::frozen("worker-journal-v1.bin", &bytes)).unwrap();
+        let found = read(file.path()).unwrap().remove(&Fence(2)).unwrap();
+        assert_eq!((found.segment, found.gpus, found.pool), (3, written.gpus, Some(9)));
+        assert_eq!(found.start.name.namespace, written.start.name.namespace);
+        assert_eq!(found.start.task, written.start.task);
+    }
 }

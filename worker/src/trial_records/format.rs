@@ -111,25 +111,25 @@ mod tests {
 
     /// The stored forms are frozen: every later version reads these bytes.
     #[test]
-    fn version_1_encoding_is_stable() {
-        let uuid = "0".repeat(UUID_BYTES);
-        let opened = Record::Opened { boot: uuid.clone(), mark: uuid.clone() };
+    fn records_match_the_golden_file() {
         let trial = RecordedTrial { run: RunNo(7), path: "m.1.s".into(), cpu_millis: 1_000 };
-        let [seven, thousand] = [[7, 0, 0, 0, 0, 0, 0, 0].as_slice(), &[232, 3, 0, 0]];
-        let requested = [&[2, 2, 1, 0, 0, 0, 0, 0, 0], seven, thousand, b"m.1.s"].concat();
-        for (record, body) in [
-            (opened, ["\u{1}", &uuid, &uuid].concat().into_bytes()),
-            (Record::Requested { fence: Fence(258), trial }, requested),
-            (
-                Record::Started(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
-                vec![3, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
-            ),
-            (Record::Acknowledged { fence: Fence(9) }, vec![4, 9, 0, 0, 0, 0, 0, 0, 0]),
-        ] {
-            let mut out = Vec::new();
-            record.seal_into(&mut out);
-            assert_eq!(out, envelope::seal(EnvelopeKind::WorkerRecord, 1, &body));
-            assert_eq!(Record::decode(&body), Some(record));
+        let records = [
+            Record::Opened { boot: "b".repeat(UUID_BYTES), mark: "m".repeat(UUID_BYTES) },
+            Record::Requested { fence: Fence(258), trial },
+            Record::Started(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
+            Record::Acknowledged { fence: Fence(9) },
+        ];
+        let finished = outcome::tests::full_outcomes().map(Record::Finished);
+        let records = Vec::from_iter(records.into_iter().chain(finished));
+        let mut bytes = Vec::new();
+        records.iter().for_each(|record| record.seal_into(&mut bytes));
+        let golden = dagmar_golden::frozen("worker-records-v1.bin", &bytes);
+        let mut rest = &golden[..];
+        for record in records {
+            let (_, body, after) =
+                envelope::open_first(EnvelopeKind::WorkerRecord, VERSION, rest).unwrap();
+            assert_eq!(Record::decode(body), Some(record));
+            rest = after;
         }
     }
 }

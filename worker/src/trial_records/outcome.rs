@@ -135,7 +135,7 @@ impl<'a> Fields<'a> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     fn full_outcome(status: TrialStatus) -> Outcome {
@@ -171,8 +171,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn outcomes_round_trip_and_truncation_is_detected() {
+    /// One outcome of every status.
+    pub fn full_outcomes() -> impl Iterator<Item = Outcome> {
         let failures = [
             ExitReason::Code(3),
             ExitReason::Signal(9),
@@ -184,10 +184,14 @@ mod tests {
             ExitReason::OutOfDisk,
         ];
         let statuses = failures.map(TrialStatus::Failed).into_iter();
-        for status in statuses.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]) {
-            let plain =
-                Outcome { log: None, usage: None, outputs: Vec::new(), ..full_outcome(status) };
-            for outcome in [full_outcome(status), plain] {
+        statuses.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]).map(full_outcome)
+    }
+
+    #[test]
+    fn outcomes_round_trip_and_truncation_is_detected() {
+        for full in full_outcomes() {
+            let plain = Outcome { log: None, usage: None, outputs: Vec::new(), ..full.clone() };
+            for outcome in [full, plain] {
                 let mut bytes = Vec::new();
                 encode(&outcome, &mut bytes);
                 assert_eq!(decode(&bytes).as_ref(), Some(&outcome));
@@ -200,24 +204,5 @@ mod tests {
                 }
             }
         }
-    }
-
-    /// The stored form is frozen: every later version reads these bytes.
-    #[test]
-    fn version_1_encoding_is_stable() {
-        let mut bytes = Vec::new();
-        encode(&full_outcome(TrialStatus::Failed(ExitReason::Code(3))), &mut bytes);
-        let golden = [
-            &[2, 1, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0][..],
-            &[251, 255, 255, 255, 255, 255, 255, 255, 7, 0, 0, 0, 0, 0, 0, 0],
-            &[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
-            &[4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0],
-            &[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0],
-            &[3, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0],
-            &[6, 0, 0, 0, 195, 169, b'\n', b'e', b'n', b'd'],
-            &[0, 1, 0, 0, 0, b'a', 4, 0, 0, 0, b'1', b'.', b'1', b'0'],
-            &[1, 1, 0, 0, 0, b'b', 2, 0, 0, 0, b'[', b']'],
-        ];
-        assert_eq!(bytes, golden.concat());
     }
 }

@@ -99,3 +99,18 @@ pub fn watermark_path(records: &Path) -> PathBuf {
     name.push(".synced");
     PathBuf::from(name)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watermark_matches_the_golden_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let (records, mark) = (directory.path().join("records"), "m".repeat(UUID_BYTES));
+        Watermark::new(&records, SupervisorMark(mark.clone())).record(258).unwrap();
+        let written = fs::read(watermark_path(&records)).unwrap();
+        let golden = dagmar_golden::frozen("worker-watermark-v1.bin", &written);
+        assert_eq!(decode(&golden[envelope::HEADER_BYTES..]), Some((mark.as_bytes(), 258)));
+    }
+}

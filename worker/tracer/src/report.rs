@@ -21,7 +21,7 @@ const VERSION: u16 = 1;
 /// About a million paths. A step can forge its report, which the worker holds in memory.
 const REPORT_BYTES_MAX: u64 = 256 << 20;
 
-#[derive(Clone, Debug, Default, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// When the process started.
     pub started_at: Option<WallTime>,
@@ -39,7 +39,7 @@ pub struct Report {
 }
 
 /// Everything that a step did with one path.
-#[derive(Clone, Debug, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Access {
     /// What was there when the step first named the path.
     pub before: Found,
@@ -144,5 +144,47 @@ impl Found {
             ErrorKind::PermissionDenied => Found::Unreadable,
             _ => Found::Absent,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A step that runs across an upgrade reports to a newer worker.
+    #[test]
+    fn a_report_matches_the_golden_file() {
+        let mut stamp = FileStamp::default();
+        stamp.size = 300;
+        let listing = Some((ListingFilter::All, vec![EntryName::new("data".as_ref(), true)]));
+        let accesses = [
+            Access { is_replaced: true, after: Some(Found::Special), ..Access::new(Found::Absent) },
+            Access {
+                hash_before: Some(Digest([1; 32])),
+                seen: Seen::Content,
+                is_updated: true,
+                module: Some(Digest([2; 32])),
+                ..Access::new(Found::File { stamp, is_executable: true })
+            },
+            Access { seen: Seen::Metadata, listing, ..Access::new(Found::Directory) },
+            Access { is_removed: true, ..Access::new(Found::Link(b"target".to_vec())) },
+            Access { is_read_back: true, ..Access::new(Found::Unreadable) },
+        ];
+        let report = Report {
+            started_at: Some(WallTime(3)),
+            accesses: accesses.map(|access| (TracedPath::new("in"), access)).into(),
+            connections: ["192.0.2.1:443".to_owned()].into(),
+            sockets: [TracedPath::new("/run/db")].into(),
+            values: ["rate".to_owned()].into(),
+            saw_all_values: true,
+            artifacts: ["*.csv".to_owned()].into(),
+            called: ["train".to_owned()].into(),
+            gap: Some("no permission".to_owned()),
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        report.write(file.path()).unwrap();
+        let golden = dagmar_golden::frozen("tracer-report-v1.bin", &fs::read(&file).unwrap());
+        fs::write(&file, golden).unwrap();
+        assert_eq!(Report::read(file.path()).unwrap(), report);
     }
 }

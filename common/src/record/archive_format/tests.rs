@@ -34,28 +34,16 @@ fn a_segment_round_trips_and_corruption_is_detected() {
     }
 }
 
-/// Reads a golden file, after writing it if `DAGMAR_WRITE_GOLDEN` is set.
-fn golden(file_name: &str, bytes: &[u8]) -> Vec<u8> {
-    let path =
-        format!("{}/src/record/archive_format/golden/{file_name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
-        std::fs::write(&path, bytes).unwrap();
-    }
-    std::fs::read(&path).unwrap()
-}
-
-/// Archives stay readable forever, so a change of the format needs a new version.
 #[test]
-fn version_1_keeps_its_bytes() {
+fn an_archive_matches_the_golden_files() {
     let mut run_log = fixture::run_log();
     if let Some(RunLogEntry::Node(node)) = run_log.first_mut() {
         node.exported = vec!["n".into()];
     }
     let (info, bytes) = sealed(&run_log);
-    assert_eq!(bytes, golden("segment-v1.bin", &bytes));
-    assert_eq!(read(&info, &bytes), Ok(run_log));
-    let bytes = seal_manifest(&fixture::manifest());
-    assert_eq!(bytes, golden("manifest-v1.bin", &bytes));
+    assert_eq!(read(&info, &dagmar_golden::frozen("segment-v1.bin", &bytes)), Ok(run_log));
+    let golden = dagmar_golden::frozen("manifest-v1.bin", &seal_manifest(&fixture::manifest()));
+    assert_eq!(open_manifest(&golden), Ok(fixture::manifest()));
 }
 
 /// A small entry must not expand into an unbounded run log, or into items without numbers.

@@ -220,15 +220,15 @@ mod tests {
 
     /// Later versions must be able to read these bytes.
     #[test]
-    fn the_version_1_encoding_is_stable() {
-        let mut body = ChunkBuilder::new(Fence(0x0102));
-        body.push(text(LogStream::Stderr, 3, 4, b"x"));
-        let mut out = Vec::new();
+    fn a_chunk_matches_the_golden_file() {
+        let records = || [text(LogStream::Stderr, 3, 4, b"x"), text(LogStream::Stdout, 5, 0, b"y")];
+        let (mut body, mut out) = (ChunkBuilder::new(Fence(258)), Vec::new());
+        for record in records() {
+            body.push(record);
+        }
         body.seal_into(&mut out);
-        let expected = [
-            &[2, 1, 0, 0, 0, 0, 0, 0][..],
-            &[2, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'x'],
-        ];
-        assert_eq!(out, envelope::seal(EnvelopeKind::LogChunk, 1, &expected.concat()));
+        let golden = dagmar_golden::frozen("log-chunk-v1.bin", &out);
+        let (fence, read, _) = open_first(&golden).unwrap();
+        assert_eq!((fence, read.collect::<Vec<_>>()), (Fence(258), records().to_vec()));
     }
 }

@@ -328,4 +328,41 @@ mod tests {
         assert!(!leaf(LEAF_ENTRIES_MAX + 1, 1) && !leaf(1, LEAF_ENTRIES_MAX + 1));
         assert!(!branch(BRANCH_LEAVES_MAX + 1));
     }
+
+    #[test]
+    fn a_tree_matches_the_golden_files() {
+        let pack = Arc::new(Pack { blob: Digest([2; 32]), size: 900 });
+        let (e_tag, version) = (Some("e".to_owned()), Some("v".to_owned()));
+        let object = Arc::new(BucketObject { url: "s3://data/c".to_owned(), e_tag, version });
+        let file = |path: &str, location| {
+            let hash = Digest([1; 32]);
+            Entry::file(path, FileContent { hash, size: 300, is_executable: true, location })
+        };
+        let leaf = vec![
+            file("a", FileLocation::Blob),
+            file("b", FileLocation::Packed { pack, offset: 5 }),
+            file("c", FileLocation::Bucket(object)),
+            file("d", FileLocation::Unstored),
+            Entry { path: Path::new("e").into(), kind: EntryKind::Link(Path::new("a").into()) },
+            Entry { path: Path::new("f").into(), kind: EntryKind::EmptyDir },
+        ];
+        let branch = (0..5_000).map(|index| file(&format!("{index:04}"), FileLocation::Blob));
+        for (name, entries) in
+            [("tree-leaf-v1.bin", leaf), ("tree-branch-v1.bin", branch.collect())]
+        {
+            let dir = tempfile::TempDir::new().unwrap();
+            let store = BlobStore::open(dir.path()).unwrap();
+            let (mut writer, mut root) = (store.writer().unwrap(), Vec::new());
+            let mut store_node = |bytes: Vec<u8>| {
+                let blob = Digest::of(&bytes);
+                writer.append(blob, &bytes, true).unwrap();
+                root = bytes;
+                Ok(blob)
+            };
+            encode(&entries, &mut store_node).unwrap();
+            writer.commit().unwrap();
+            let golden = Digest::of(&dagmar_golden::frozen(name, &root));
+            assert_eq!(crate::tree::Tree::load_root(&store, golden).unwrap().entries(), entries);
+        }
+    }
 }

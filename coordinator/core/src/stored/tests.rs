@@ -1,6 +1,8 @@
 //! Golden bytes: every stored form stays readable, and is written exactly so.
-#![allow(clippy::disallowed_methods, reason = "golden files are read here, and written on demand")]
 
+use std::collections::BTreeSet;
+
+use bincode::error::DecodeError;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
 use dagmar_common::graph::{
@@ -14,7 +16,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
-use dagmar_common::member::TokenId;
+use dagmar_common::member::{Grants, MemberId, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
@@ -26,6 +28,7 @@ use dagmar_common::value::Value;
 
 use super::*;
 use crate::State;
+use crate::audit::{AuditKey, AuditOutcome, AuditRecord};
 use crate::command::{
     Command, CommandBatch, HistoryLookup, ImportRun, LogPosition, NodeDecision, Payload, RetryStep,
     StagedPart, SubmitRun, WorkerHello,
@@ -34,11 +37,13 @@ use crate::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
     ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
 };
-use crate::members::{KeyId, MemberChange};
+use crate::effect::Reply;
+use crate::members::{Administrator, Invitation, KeyId, MemberChange, NewToken, SsoSubject};
 use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
 use crate::tests::harness::{Harness, WORKER, hello};
+use crate::tests::quotas::{many, named};
 
 const WALL: WallTime = WallTime(1_700_000_000_000_000);
 
@@ -60,6 +65,7 @@ fn batch_with_all_commands() -> CommandBatch {
     let ruleset = Ruleset { prefetch_window: Span(7), crash_limit: 9, ..Ruleset::baseline() };
     let mut commands = worker_commands();
     commands.extend(run_commands());
+    commands.extend(team_commands());
     commands.extend(
         pipeline_changes()
             .into_iter()
@@ -70,11 +76,104 @@ fn batch_with_all_commands() -> CommandBatch {
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
         Command::AlertDone { number: 300 },
-        Command::Member(Box::new(MemberChange::Redeem { token: TokenId(7), key: KeyId(8) })),
         Command::SetPool { namespace: Namespace::DEFAULT, name: "warehouse".into(), size: Some(4) },
         Command::TestOnly,
     ]);
     CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
+}
+
+/// Commands about namespaces, members and the audit log, all of which succeed in this order.
+fn team_commands() -> Vec<Command> {
+    let namespaces = [
+        ("ml", NamespaceChange::Create(Vec::new())),
+        ("ml", NamespaceChange::Update(namespace_settings())),
+        ("old", NamespaceChange::Create(Vec::new())),
+        ("old", NamespaceChange::Remove),
+    ];
+    let record = |outcome| AuditRecord {
+        key: AuditKey { time: WALL, nonce: 5 },
+        caller: "anna".into(),
+        address: "192.0.2.7".into(),
+        namespace: Some(named("ml")),
+        method: "CancelRun".into(),
+        details: [("run_id".to_owned(), "train-7".to_owned())].into(),
+        outcome,
+        reason: "r".into(),
+        count: 2,
+    };
+    namespaces
+        .into_iter()
+        .map(|(name, change)| Command::Namespace { namespace: named(name), change })
+        .chain(member_changes().into_iter().map(|change| Command::Member(Box::new(change))))
+        .chain([
+            Command::AuditChange(Box::new(record(AuditOutcome::Succeeded))),
+            Command::Audit(vec![record(AuditOutcome::Denied), record(AuditOutcome::Failed)]),
+            Command::AuditStored { position: 1 },
+        ])
+        .collect()
+}
+
+fn namespace_settings() -> Vec<NamespaceSetting> {
+    vec![
+        NamespaceSetting::Description("models".into()),
+        NamespaceSetting::Weight(3),
+        NamespaceSetting::CpuMillis(Some(4_000)),
+        NamespaceSetting::Gpus(Some(4)),
+        NamespaceSetting::Memory(Some(1 << 30)),
+        NamespaceSetting::LiveRuns(Some(1)),
+    ]
+}
+
+fn member_changes() -> Vec<MemberChange> {
+    let ml = || NamespaceSet::Only([named("ml")].into());
+    let grants = Grants::new(Role::Admin, &NamespaceSet::All);
+    let by = || Administrator { id: None, name: "root".into(), grants: grants.clone() };
+    let token = |id| NewToken { id: TokenId(id), expires_at: WALL.plus(Span::from_secs(3_600)) };
+    let invite = |id: u64, name: &str, role: Role, max_uses| {
+        MemberChange::Invite(Invitation {
+            by: by(),
+            new_id: MemberId(id),
+            name: name.into(),
+            role,
+            scope: ml(),
+            labels: (role == Role::Worker).then(|| [("zone".to_owned(), "a".to_owned())].into()),
+            reuse: false,
+            token: token(10 + id),
+            max_uses,
+        })
+    };
+    let sign_in = |id| MemberChange::SignIn {
+        new_id: MemberId(5),
+        name: "eva".into(),
+        subject: SsoSubject { issuer: "https://idp".into(), subject: "e1".into() },
+        grants: Grants::new(Role::Viewer, &ml()),
+        token: token(id),
+    };
+    vec![
+        invite(1, "anna", Role::Submitter, Some(1)),
+        invite(2, "ci", Role::Operator, None),
+        invite(3, "fleet", Role::Worker, Some(9)),
+        invite(4, "bob", Role::Viewer, Some(1)),
+        MemberChange::Redeem { token: TokenId(11), key: KeyId(8) },
+        MemberChange::Renew { member: MemberId(1) },
+        sign_in(15),
+        sign_in(16),
+        MemberChange::SignOut { token: TokenId(15) },
+        MemberChange::RegisterExternal {
+            new_id: MemberId(6),
+            name: "ops".into(),
+            role: Role::Admin,
+        },
+        MemberChange::SetRole {
+            by: by(),
+            member: "anna".into(),
+            role: Some(Role::Admin),
+            scope: ml(),
+        },
+        MemberChange::Revoke { by: by(), target: "bob".into() },
+        MemberChange::Remove { by: by(), member: "bob".into() },
+        MemberChange::RevokeWorker { by: by(), worker: WorkerId(99) },
+    ]
 }
 
 fn run_commands() -> Vec<Command> {
@@ -109,10 +208,6 @@ fn run_commands() -> Vec<Command> {
             run: run.clone(),
             by: Some("anna".to_owned()),
         },
-        Command::Namespace {
-            namespace: "ml".parse().unwrap(),
-            change: NamespaceChange::Create(vec![NamespaceSetting::Gpus(Some(4))]),
-        },
         Command::RetryStep(RetryStep {
             namespace: Namespace::DEFAULT,
             request,
@@ -140,6 +235,7 @@ fn run_commands() -> Vec<Command> {
             decided_at: WALL,
         }),
         NodeDecision::False,
+        NodeDecision::WaitUntil(WALL),
         NodeDecision::Error("no parameter".into()),
         NodeDecision::Section(Payload::Inline(vec![6, 7])),
         NodeDecision::Items(Payload::Staged(digest)),
@@ -311,21 +407,31 @@ fn outcomes() -> Vec<Outcome> {
     (100..).zip(results).map(|(f, e)| outcome(f, e)).chain([full]).collect()
 }
 
-/// Reads the golden bytes of `name`, after writing them if `DAGMAR_WRITE_GOLDEN` is set.
-fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
-    let path = format!("{}/src/stored/golden/{name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
-        std::fs::write(&path, bytes).expect("the golden bytes can be written");
-    }
-    std::fs::read(&path).expect("the golden file exists")
+/// Fails unless there is a sample of each variant of the enum `T`.
+#[track_caller]
+fn assert_every_variant<T: bincode::Encode + bincode::Decode<()>>(samples: &[T]) {
+    let config = bincode::config::standard();
+    let tag = |sample: &T| bincode::encode_to_vec(sample, config).unwrap()[0];
+    let tags: BTreeSet<u8> = samples.iter().map(tag).collect();
+    let unused = (0..u8::MAX).find(|tag| !tags.contains(tag)).unwrap();
+    let decoded = bincode::decode_from_slice::<T, _>(&[unused], config);
+    let is_unknown = matches!(decoded, Err(DecodeError::UnexpectedVariant { .. }));
+    assert!(is_unknown, "no golden batch has variant {unused} of {}", std::any::type_name::<T>());
+}
+
+#[test]
+fn the_golden_batch_has_every_command() {
+    assert_every_variant(&batch_with_all_commands().commands);
+    assert_every_variant(&pipeline_changes());
+    assert_every_variant(&member_changes());
+    assert_every_variant(&namespace_settings());
 }
 
 #[test]
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = golden("batch-v1.bin", &bytes);
-    assert!(bytes == golden, "the stored form changed; existing logs cannot be read");
+    let golden = dagmar_golden::frozen("batch-v1.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -356,6 +462,15 @@ fn busy_harness() -> Harness {
         .apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![ended] }, stage]);
     let stopped = harness.submit(&graph(&[task("a").next("b"), task("b")]), &[]);
     harness.cancel(stopped);
+
+    let replies = harness.apply(team_commands());
+    assert!(replies.iter().all(|reply| *reply == Reply::Done), "{replies:?}");
+    // The teams compete for slots by weight. The second run of `ml` waits for its run quota, and
+    // the steps of `etl` for its CPU quota.
+    harness.configure("etl", &[NamespaceSetting::CpuMillis(Some(1_000))]);
+    for namespace in ["ml", "etl", "ml"] {
+        harness.submit_to(namespace, &many(6, |step| step));
+    }
     harness
 }
 
@@ -372,26 +487,31 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = golden("snapshot-v1.bin", &bytes);
-    assert!(bytes == golden, "the stored form changed; existing snapshots cannot be read");
+    let golden = dagmar_golden::frozen("snapshot-v1.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(restored.run(RunNo(1)).map(|run| run.counts().succeeded), Some(5));
 }
 
-#[test]
-fn replaying_a_level_1_log_gives_the_recorded_states() {
+/// The entries that drain the busy harness, each with the hash of the state after it.
+fn record_log() -> Vec<u8> {
     let mut harness = busy_harness();
-    for _ in 0..8 {
+    let mut served = BTreeSet::new();
+    while let Some((&fence, start)) = harness.running.first_key_value() {
+        served.insert(start.name.namespace.clone());
         harness.time += Span::from_secs(10).0;
-        harness.apply(vec![Command::Continue]);
-        let first = harness.running.values().next().map(|start| start.name.path.clone());
-        first.into_iter().for_each(|path| harness.succeed(&path, &[]));
+        harness.finish(fence, TrialStatus::Succeeded, &[]);
     }
+    assert_eq!(served.len(), 3);
     let mut recording = Vec::new();
     encoding::encode_into(&harness.recording.unwrap(), &mut recording);
+    recording
+}
+
+#[test]
+fn replaying_the_golden_log_of_level_1_gives_the_recorded_states() {
     let recording: Vec<(Vec<u8>, Digest)> =
-        encoding::decode(&golden("log-level-1.bin", &recording)).unwrap();
+        encoding::decode(&dagmar_golden::recorded("log-level-1.bin", record_log)).unwrap();
     assert!(recording.len() > 10);
     let mut state = State::new();
     for (index, (entry, expected)) in (1..).map(LogIndex).zip(recording) {

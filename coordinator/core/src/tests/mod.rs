@@ -24,7 +24,7 @@ mod model;
 mod ownership;
 mod placement;
 mod pools;
-mod quotas;
+pub mod quotas;
 mod random;
 mod reacquire;
 mod requests;

@@ -72,3 +72,22 @@ impl TokenIssuer {
         Some(NewToken { id: TokenId::parse(parts.next()?)?, expires_at })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_match_the_golden_file() {
+        let issuer = TokenIssuer::new(Digest([7; 32]));
+        let token = NewToken { id: TokenId(258), expires_at: WallTime(9) };
+        let issued = [
+            issuer.issue_api_token(Role::Viewer, token),
+            issuer.issue_join_token("ca", Role::Worker, token),
+        ];
+        let golden = dagmar_golden::frozen("tokens-v1.txt", issued.join("\n").as_bytes());
+        let (api, join) = std::str::from_utf8(&golden).unwrap().split_once('\n').unwrap();
+        assert_eq!(issuer.verify(API_TOKEN_PREFIX, api), Some(token));
+        assert_eq!(issuer.verify_join_token(join, WallTime(8)), Ok(token.id));
+    }
+}

@@ -1,7 +1,7 @@
 //! The on-disk formats of the log, its snapshots and its watermark. No other file knows them.
 //!
 //! Numbers are little-endian. A version is frozen once it has been written: a change adds a new
-//! version, and the golden bytes below stay.
+//! version, and the golden files stay.
 
 use bytes::Bytes;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
@@ -248,13 +248,8 @@ mod tests {
 
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     fn check<F: StoredRecord + PartialEq + Debug>(record: &F, golden: &str) {
-        let sealed = record.seal();
-        assert_eq!(hex(&sealed), golden, "the encoding must never change");
+        let sealed = dagmar_golden::frozen(golden, &record.seal());
         assert_eq!(F::open(&sealed).as_ref(), Ok(record));
         let mut body = Vec::new();
         record.write(&mut body);
@@ -272,36 +267,36 @@ mod tests {
     }
 
     #[test]
-    fn the_log_state_encoding_is_stable() {
+    fn the_log_state_matches_the_golden_file() {
         let vote = Some(ReplicaId(2));
         let hard_state = HardState { term: Term(7), vote, commit: LogIndex(0x1122) };
         let (first, last) = (LogIndex(3), LogIndex(0x1133));
-        check(&LogState { hard_state, sequence: 99, first, last }, GOLDEN_STATE);
+        check(&LogState { hard_state, sequence: 99, first, last }, "raft-state-v1.bin");
     }
 
     #[test]
-    fn the_log_base_encoding_is_stable() {
+    fn the_log_base_matches_the_golden_file() {
         let owner =
             LogOwner { cluster: ClusterId(5), replica: ReplicaId(2), storage: StorageId(6) };
-        check(&LogBase { owner, base: meta() }, GOLDEN_BASE);
+        check(&LogBase { owner, base: meta() }, "raft-base-v1.bin");
     }
 
     #[test]
-    fn the_snapshot_footer_encoding_is_stable() {
+    fn the_snapshot_footer_matches_the_golden_file() {
         let digest = Digest([0xab; 32]);
         let footer =
             SnapshotFooter { cluster: ClusterId(5), meta: meta(), chunks: 3, bytes: 4_000, digest };
-        check(&footer, GOLDEN_FOOTER);
+        check(&footer, "raft-snapshot-footer-v1.bin");
     }
 
     #[test]
-    fn the_watermark_encoding_is_stable() {
+    fn the_watermark_matches_the_golden_file() {
         let (storage, last) = (StorageId(6), LogIndex(0x1133));
-        check(&Watermark { storage, sequence: 99, last }, GOLDEN_WATERMARK);
+        check(&Watermark { storage, sequence: 99, last }, "raft-watermark-v1.bin");
     }
 
     #[test]
-    fn entry_and_chunk_encodings_are_stable() {
+    fn entry_and_chunk_match_the_golden_files() {
         let entry = LogEntry {
             index: LogIndex(0x1122),
             term: Term(7),
@@ -310,33 +305,14 @@ mod tests {
         };
         let (mut body, mut sealed) = (Vec::new(), Vec::new());
         seal_entry(&entry, &mut body, &mut sealed);
-        assert_eq!(hex(&sealed), GOLDEN_ENTRY);
-        assert_eq!(open_entry(&sealed).unwrap(), entry);
+        let golden = dagmar_golden::frozen("raft-entry-v1.bin", &sealed);
+        assert_eq!(open_entry(&golden).unwrap(), entry);
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body[..16])).is_err());
         body[16] = 2;
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
         seal_chunk(3, b"chunk", &mut body, &mut sealed);
-        assert_eq!(hex(&sealed), GOLDEN_CHUNK);
-        assert_eq!(open_chunk(3, &sealed).unwrap(), b"chunk");
+        let golden = dagmar_golden::frozen("raft-snapshot-chunk-v1.bin", &sealed);
+        assert_eq!(open_chunk(3, &golden).unwrap(), b"chunk");
         assert!(open_chunk(4, &sealed).is_err(), "wrong chunk number");
     }
-
-    const GOLDEN_STATE: &str = "\
-        4441474d020001003000000080c3cf13070000000000000002000000000000002211000000000000\
-        630000000000000003000000000000003311000000000000";
-    const GOLDEN_BASE: &str = "\
-        4441474d0300010058000000491aa7c1050000000000000000000000000000000200000000000000\
-        06000000000000000000000000000000221100000000000007000000000000000200000001000000\
-        000000000200000000000000010000000300000000000000";
-    const GOLDEN_FOOTER: &str = "\
-        4441474d050001006c000000fd280d53050000000000000000000000000000002211000000000000\
-        07000000000000000200000001000000000000000200000000000000010000000300000000000000\
-        03000000a00f000000000000abababababababababababababababababababababababababababab\
-        abababab";
-    const GOLDEN_WATERMARK: &str = "\
-        4441474d0600010020000000c4c38408060000000000000000000000000000006300000000000000\
-        3311000000000000";
-    const GOLDEN_ENTRY: &str =
-        "4441474d0a00010015000000e135e832221100000000000007000000000000000164617461";
-    const GOLDEN_CHUNK: &str = "4441474d0400010009000000bae782a8030000006368756e6b";
 }

@@ -104,13 +104,14 @@ fn events() -> Vec<Event<'static>> {
 }
 
 #[test]
-fn requests_decode_wherever_the_stream_is_split() {
+fn golden_requests_decode_wherever_the_stream_is_split() {
     with_requests(|requests| {
         let mut batch = RequestBatch::default();
         requests.iter().for_each(|request| batch.push(request));
+        let golden = dagmar_golden::frozen("supervisor-requests-v1.bin", batch.bytes());
         for chunk_size in 1..40 {
             let (mut frames, mut seen) = (FrameReader::default(), 0);
-            for bytes in batch.bytes().chunks(chunk_size) {
+            for bytes in golden.chunks(chunk_size) {
                 frames.extend(bytes);
                 while let Some(body) = frames.next_body().unwrap() {
                     assert_eq!(Request::decode(body), Ok(requests[seen]));
@@ -123,11 +124,11 @@ fn requests_decode_wherever_the_stream_is_split() {
 }
 
 #[test]
-fn events_survive_a_round_trip() {
+fn events_match_the_golden_file() {
     let mut batch = EventBatch::default();
     events().iter().for_each(|event| batch.push(event));
     let mut frames = FrameReader::default();
-    frames.extend(batch.bytes());
+    frames.extend(&dagmar_golden::frozen("supervisor-events-v1.bin", batch.bytes()));
     for event in events() {
         assert_eq!(Event::decode(frames.next_body().unwrap().unwrap()), Ok(event));
     }

@@ -78,7 +78,7 @@ fn a_corrupt_entry_is_not_copied() {
 }
 
 #[test]
-fn the_stored_form_does_not_change() {
+fn a_segment_matches_the_golden_file() {
     let mut writer = HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
     let write = |put: &mut PutFile<'_>| {
         put("graph", b"bytes")?;
@@ -92,10 +92,9 @@ fn the_stored_form_does_not_change() {
     for kind in [output, EntryKind::OutputComplete, EntryKind::Removal(WallTime(9))] {
         writer.add(&RunId::new("run"), 2, kind, b"body").unwrap();
     }
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/history/segment/golden-v1.bin");
-    let bytes = bytes_of(writer);
-    if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
-        std::fs::write(golden, &bytes).unwrap();
-    }
-    assert_eq!(bytes, std::fs::read(golden).unwrap());
+    let kinds = Vec::from_iter(writer.entries.iter().map(|entry| entry.kind.clone()));
+    let golden = dagmar_golden::frozen("history-segment-v1.bin", &bytes_of(writer));
+    let entries = read_contents("segment", golden.len() as u64, &*reader(&golden)).unwrap();
+    assert!(entries.iter().map(|entry| &entry.kind).eq(&kinds));
+    PackedArchive::open("run".into(), entries[0].body.end, reader(&golden)).unwrap();
 }

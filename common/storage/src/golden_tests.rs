@@ -1,0 +1,158 @@
+//! The stored forms of traces and the result cache.
+
+use std::fs::File;
+use std::io::{Seek, Write as _};
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::lease::ExitReason;
+use dagmar_common::time::WallTime;
+use dagmar_golden::frozen;
+
+use crate::BlobSource;
+use crate::replay::{RecordedResults, RecordedStep};
+use crate::result_cache::{CacheEntry, CachedResult, Selector};
+use crate::trace::*;
+
+/// A source with one blob, whatever hash is asked for.
+struct OneBlob(Vec<u8>);
+
+impl BlobSource for OneBlob {
+    fn open_blob(&self, _: Digest) -> Result<File, Error> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&self.0).unwrap();
+        file.rewind().unwrap();
+        Ok(file)
+    }
+}
+
+fn digest(byte: u8) -> Digest {
+    Digest([byte; 32])
+}
+
+fn key() -> StepKey {
+    let parts = [
+        KeyPart::Project,
+        KeyPart::Definition("command".into()),
+        KeyPart::Image,
+        KeyPart::Value("rate".into()),
+        KeyPart::ValueNames,
+        KeyPart::Artifacts("*.csv".into()),
+        KeyPart::Variable("LANG".into()),
+        KeyPart::Secret("API_KEY".into()),
+    ];
+    let salt = Salt([1; 32]);
+    let hashes = (0_u8..).map(|byte| salt.hash(&[byte]));
+    StepKey { parts: parts.into_iter().zip(hashes).collect(), salt: salt.id() }
+}
+
+fn inputs() -> Vec<Input> {
+    let states = [
+        FileState::Absent,
+        FileState::File { hash: digest(1), size: 300, is_executable: true },
+        FileState::Credential(digest(2)),
+        FileState::Directory,
+        FileState::Link(b"target".to_vec()),
+        FileState::Special,
+        FileState::Unreadable,
+    ];
+    let listing = |filter| {
+        let names = vec![EntryName::new("data".as_ref(), true)];
+        let ignored = vec![EntryName::new("out".as_ref(), false)];
+        Observation::Listing(Listing { names, ignored, filter, may_be_absent: true })
+    };
+    let others = [
+        Observation::AbsentOrEmpty,
+        listing(ListingFilter::All),
+        listing(ListingFilter::PackageMetadata),
+        listing(ListingFilter::PathFiles),
+        Observation::Module(digest(3)),
+        Observation::AbsentOrOwn(digest(4)),
+    ];
+    let observations = states.into_iter().map(Observation::State).chain(others);
+    observations.map(|observed| Input { path: TracedPath::new("in"), observed }).collect()
+}
+
+/// The fingerprint of a module with one task.
+fn code() -> TracedCode {
+    let source = "import dagmar\nRATE = 1\n@dagmar.task\ndef train(): return RATE\n";
+    let (project, hashes) = (tempfile::tempdir().unwrap(), FileHashes::default());
+    std::fs::write(project.path().join("flow.py"), source).unwrap();
+    let observed = Observation::Module(Digest::of(source.as_bytes()));
+    let inputs = Vec::from([Input { path: TracedPath::new("flow.py"), observed }]);
+    let entry = EntryPoints { function: Some("train".into()), called: ["train".to_owned()].into() };
+    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    TracedCode::of(entry, &inputs, &view, |_| false)
+}
+
+#[test]
+fn a_trace_is_stable() {
+    let path = || TracedPath::new("out");
+    let trace = Trace {
+        key: key(),
+        inputs: inputs(),
+        shared_inputs: Some(digest(5)),
+        code: code(),
+        writes: vec![Write { path: path(), state: FileState::Directory, mode: 0o750 }],
+        written_files: Some(digest(6)),
+        input_files: Some(digest(7)),
+        connections: vec!["192.0.2.1:443".into()],
+        doubts: vec![
+            Doubt::ModifiedInput(path()),
+            Doubt::ChangedWhileRunning(path()),
+            Doubt::ReadSpecialFile(path()),
+            Doubt::UnrestorableWrite(path()),
+            Doubt::NotTraced("no permission".into()),
+        ],
+        result: Some(TracedResult {
+            outputs: vec![Trace::output(digest(8))],
+            returns: vec!["model".into()],
+            log: Some(digest(9)),
+        }),
+    };
+    let golden = OneBlob(frozen("trace-v1.bin", &trace.to_bytes()));
+    assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
+}
+
+#[test]
+fn shared_inputs_are_stable() {
+    let shared = SharedInputs(inputs());
+    let golden = OneBlob(frozen("shared-inputs-v1.bin", &shared.to_bytes()));
+    assert_eq!(SharedInputs::load(&golden, digest(0)), Ok(shared));
+}
+
+#[test]
+fn a_cache_entry_and_its_key_are_stable() {
+    let result = CachedResult {
+        trace: digest(1),
+        run: RunId::new("train-7"),
+        step: "fit".into(),
+        started_at: WallTime(2),
+        selectors: key().digest(|_| true),
+    };
+    let selectors = vec![Selector(key().parts.into_keys().collect())];
+    let entry = CacheEntry { results: vec![result], selectors };
+    let golden = frozen("cache-entry-v1.bin", &entry.to_bytes());
+    assert_eq!(CacheEntry::from_bytes(&golden), Some(entry));
+}
+
+#[test]
+fn recorded_results_are_stable() {
+    let step = RecordedStep {
+        failure: Some(ExitReason::Code(3)),
+        outputs: vec![Trace::output(digest(1))],
+        inputs: [(Arc::from("rate"), digest(2))].into(),
+        items: vec!["fold".into()],
+        index_names: vec!["index".into()],
+        is_redefined: true,
+    };
+    let results = RecordedResults {
+        run: "train-7".into(),
+        parameters: [(Arc::from("seed"), digest(3))].into(),
+        known_values: [digest(4)].into(),
+        steps: [(Arc::from("fit"), step)].into(),
+    };
+    let golden = OneBlob(frozen("recorded-results-v1.bin", &results.to_bytes()));
+    assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));
+}
