@@ -144,7 +144,8 @@ impl RunBackend for ClusterBackend {
     }
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
-        self.live.workers_of(dagmar_common::namespace::Namespace::is_default).map(Some)
+        let own = self.live.namespace.clone();
+        self.live.workers_of(move |namespace| *namespace == own).map(Some)
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {

@@ -44,9 +44,10 @@ pub fn execute(
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
+    let target = if session.namespace_flag().is_some() { " --local" } else { "" };
     session.notices().info(format!(
         "{run}  continues on {cluster_name}: {reused}\n  earlier logs remain in this directory: \
-         dagmar logs {run}"
+         dagmar logs {run}{target}"
     ));
     follow::report_start(session, &started);
     if arguments.detach {

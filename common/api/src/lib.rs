@@ -25,6 +25,7 @@ use crossbeam_channel::Receiver;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::member::Role;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
@@ -234,6 +235,7 @@ pub trait RunAccess: Send + Sync + 'static {
         run: &RunId,
         request: RequestId,
         selection: RetrySelection,
+        by: Option<&str>,
     ) -> Result<(), Error>;
 }
 
@@ -273,6 +275,8 @@ pub struct ApprovalRequest {
     pub is_approved: bool,
     /// The user's name. Never sent: a coordinator records the authenticated caller.
     pub user: String,
+    /// The user's role in the run's namespace, as a coordinator has determined it. Never sent.
+    pub role: Option<Role>,
     pub comment: String,
 }
 

@@ -694,6 +694,7 @@ impl RunAccess for Client {
         run: &RunId,
         request: RequestId,
         selection: RetrySelection,
+        _by: Option<&str>,
     ) -> Result<(), Error> {
         self.call_retry(RetryRequest::recorded(run.clone(), request, selection), false).map(drop)
     }

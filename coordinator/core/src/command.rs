@@ -229,6 +229,8 @@ pub struct RetryStep {
     pub run: RunId,
     /// A dot path: `load`, `map.3`, `map.3.fetch`.
     pub path: String,
+    /// The user who retries it.
+    pub by: Option<String>,
 }
 
 /// The parts of a submission that can be staged ahead of it.

@@ -181,7 +181,13 @@ impl RunAccess for ArchivedRuns {
             .with_help(format!("dagmar why {run}")))
     }
 
-    fn retry_steps(&self, _run: &RunId, _: RequestId, _: RetrySelection) -> Result<(), Error> {
+    fn retry_steps(
+        &self,
+        _run: &RunId,
+        _: RequestId,
+        _: RetrySelection,
+        _by: Option<&str>,
+    ) -> Result<(), Error> {
         self.refuse()
     }
 

@@ -2,10 +2,11 @@
 
 use dagmar_api::{Cancellation, ResultReuse, StartMode, StartedRun, SubmitRequest};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::watch::RunChange;
-use dagmar_common::record::{RunState, RunStatus};
+use dagmar_common::record::{NodeRecord, RunState, RunStatus};
 use dagmar_coordinator_core::retry::encode_step_records;
 
 use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
@@ -25,7 +26,9 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
                     format!("cannot continue a run with over {TRANSFERRED_GENERATION_MAX} retries");
                 return Err(Error::new(Code::Usage, message).with_help("start a new run"));
             }
-            let steps = encode_step_records(steps.into_iter());
+            let graph = submission.decode_graph()?;
+            let steps =
+                encode_step_records(steps.into_iter().filter(|it| is_transferable(&graph, it)));
             Some(ImportedSteps { generation, steps })
         }
         Some(ResultReuse::ValidResults(source)) => {
@@ -33,6 +36,18 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
         }
     };
     backend.start(RunLaunch { submission, import }, mode)
+}
+
+/// A client can claim any result, so an approval with restricted approvers has to ask again.
+fn is_transferable(graph: &Graph, step: &NodeRecord) -> bool {
+    let Some(last) = graph.resolve_path(&step.path).and_then(|mut path| path.pop()) else {
+        // A section that is yet to be generated could have such an approval at this path.
+        return false;
+    };
+    match graph.section(last.section).kind(last.node) {
+        NodeKind::Wait(wait) => !graph.wait(wait).approvers().is_restricted(),
+        _ => true,
+    }
 }
 
 pub fn resume(

@@ -248,7 +248,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         run: &RunId,
         request: RequestId,
         selection: RetrySelection,
+        by: Option<&str>,
     ) -> Result<(), Error> {
-        self.0.with_run(run, |access| access.retry_steps(run, request, selection.clone()))
+        self.0.with_run(run, |access| access.retry_steps(run, request, selection.clone(), by))
     }
 }

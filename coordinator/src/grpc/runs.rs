@@ -11,6 +11,7 @@ use dagmar_api::{
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::watch::{LogQuery, WatchDetail};
@@ -361,6 +362,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ApproveStepRequest>,
     ) -> Result<Response<v1::ApproveStepResponse>, Status> {
         let caller = Caller::of(request.extensions());
+        let role = request.extensions().get::<Namespace>().and_then(|it| caller.role_in(it));
         let v1::ApproveStepRequest { run_id, path, reject, comment } = request.into_inner();
         let user = caller.submitter().name;
         if user.len() + comment.len() > APPROVAL_BYTES_MAX {
@@ -371,7 +373,7 @@ impl run_service_server::RunService for RunGrpc {
         }
         let run = parse_run_id(&run_id)?;
         let path = parse_optional_path(&path)?;
-        let approval = ApprovalRequest { path, is_approved: !reject, user, comment };
+        let approval = ApprovalRequest { path, is_approved: !reject, user, role, comment };
         let path = self.blocking(move |runs| runs.approve(&run, &approval)).await?;
         Ok(Response::new(v1::ApproveStepResponse { path: format_step_path(&path) }))
     }

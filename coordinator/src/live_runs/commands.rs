@@ -62,17 +62,18 @@ impl LiveRuns {
         if faults.is_empty() {
             return Ok(Vec::new());
         }
+        let namespace = self.namespace.clone();
         self.read_workers(move |state, _| {
-            let name = |id| {
-                let id = state.scoped_worker_id(id);
-                let worker = state.workers().find(|worker| worker.id == id);
-                worker
-                    .filter(|worker| worker.ready_session.is_some())
-                    .map(|worker| worker.name.clone())
+            let describe = |id, reason: &str| {
+                let worker = state.worker(state.worker_no(state.scoped_worker_id(id))?)?;
+                let is_relevant =
+                    worker.ready_session.is_some() && worker.namespaces.contains(&namespace);
+                let reason = state.redact_fault(worker.namespaces, reason);
+                is_relevant.then(|| format!("worker {} {reason}", worker.name))
             };
             let messages = faults.into_iter().filter_map(|(worker, reason)| match worker {
                 None => Some(format!("no step can start on this host: {reason}")),
-                Some(id) => Some(format!("worker {} {reason}", name(id)?)),
+                Some(id) => describe(id, &reason),
             });
             messages.map(|message| Explanation::new("", message)).collect()
         })
@@ -182,7 +183,9 @@ impl LiveRuns {
     pub fn unschedulable_steps(&self, run: &RunId) -> Result<Vec<String>, Error> {
         let (namespace, id) = (self.namespace.clone(), run.clone());
         let read = move |state: &State| {
-            let members = || state.workers().filter(|worker| !worker.is_removed);
+            let members = || {
+                state.workers().filter(|it| !it.is_removed && it.namespaces.contains(&namespace))
+            };
             let run = state.within(&namespace).find_run(&id);
             let mut lines =
                 if members().all(|worker| worker.ready_session.is_none()) {
@@ -324,6 +327,7 @@ impl RunAccess for LiveRuns {
         run: &RunId,
         request: RequestId,
         selection: RetrySelection,
+        by: Option<&str>,
     ) -> Result<(), Error> {
         let RetrySelection::Named(steps) = selection else {
             return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
@@ -342,6 +346,7 @@ impl RunAccess for LiveRuns {
                 request,
                 run: run.clone(),
                 path,
+                by: by.map(str::to_owned),
             }))
             .map_err(|error| match error.code {
                 Code::StillRunning => error.with_help(help),
@@ -354,15 +359,18 @@ impl RunAccess for LiveRuns {
     fn approve(&self, run: &RunId, decision: &ApprovalRequest) -> Result<Arc<str>, Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let approval = self.find_pending_approval(run, decision)?;
-            let ApprovalRequest { is_approved, user, comment, .. } = decision;
+            let ApprovalRequest { is_approved, user, role, comment, .. } = decision;
             let user = if user.is_empty() { "the local token" } else { user };
-            let command = approval.decision_command(record::ApprovalDecision {
+            let decision = record::ApprovalDecision {
                 is_approved: *is_approved,
                 user: user.to_owned(),
                 comment: comment.clone(),
                 decided_at: clock::wall(),
-            });
-            match self.propose_once(command)? {
+            };
+            approval
+                .authorize(&decision, *role)
+                .map_err(|denial| denial_error(run, &approval.path, denial))?;
+            match self.propose_once(approval.decision_command(decision))? {
                 // Somebody else responded first. Another look finds what to report.
                 Reply::Refused(Refusal::NotAwaitingApproval) => {}
                 reply => return check_reply(reply).map(|()| approval.path),
@@ -403,6 +411,22 @@ impl RunAccess for LiveRuns {
             explain::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);
         reasons.splice(..0, self.host_faults()?);
         Ok(with_quarantine(reasons))
+    }
+}
+
+fn denial_error(run: &RunId, path: &str, denial: query::ApprovalDenial) -> Error {
+    let step = format_step_reference(run, path);
+    let command = format!("dagmar approve {}", shell_quote(&step));
+    match denial {
+        query::ApprovalDenial::NeedsRole(role) => {
+            Error::new(Code::Forbidden, format!("deciding on {step} requires the {role} role"))
+                .with_help(format!("ask an {role} to run: {command}"))
+        }
+        query::ApprovalDenial::NeedsSecondPerson => {
+            Error::new(Code::Forbidden, format!("{step} must be approved by a second person"))
+                .with_detail("you have submitted, started or retried this run")
+                .with_help(format!("ask a colleague to run: {command}"))
+        }
     }
 }
 

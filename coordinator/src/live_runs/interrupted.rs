@@ -153,7 +153,13 @@ impl RunAccess for InterruptedRuns {
         Err(interrupted_error(run))
     }
 
-    fn retry_steps(&self, run: &RunId, _: RequestId, _: RetrySelection) -> Result<(), Error> {
+    fn retry_steps(
+        &self,
+        run: &RunId,
+        _: RequestId,
+        _: RetrySelection,
+        _by: Option<&str>,
+    ) -> Result<(), Error> {
         Err(interrupted_error(run))
     }
 

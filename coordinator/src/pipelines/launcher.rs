@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
 use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id};
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::time::WallTime;
@@ -185,12 +186,13 @@ impl Pipelines {
             && !self.runs.summary(run).is_err_and(|error| error.code == Code::NotFound)
         {
             let selection = RetrySelection::Named(steps.iter().cloned().collect());
+            let author = launch.backfill_author.clone();
             let request = RetryRequest {
                 source: RetrySource::Latest(Some(DueTicket {
                     ticket: launch.due.ticket,
                     backfill,
                 })),
-                submitter: submission.context.submitter,
+                submitter: author.map(|name| Submitter { name, ..Submitter::default() }),
                 ..RetryRequest::recorded(run.clone(), submission.request, selection)
             };
             return self.runs.retry(request, StartMode::Detached).map(drop);

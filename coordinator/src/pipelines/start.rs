@@ -138,7 +138,8 @@ impl Pipelines {
 
 impl ChildStarter for Pipelines {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error> {
-        let ChildRequest { pipeline, parameters, partition, parent, submitter } = request;
+        let ChildRequest { pipeline, parameters, partition, parent, submitter, initiators } =
+            request;
         let given = || parameters.iter().map(|(name, value)| (name.to_string(), value));
         let values = given().map(|(name, value)| (name, value.to_json())).collect();
         let deployment = RunDeployment {
@@ -153,6 +154,7 @@ impl ChildStarter for Pipelines {
         let partition = partition.as_ref().map(|partition| partition.key.as_str());
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
         submission.context.submitter = submitter;
+        submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }
 }

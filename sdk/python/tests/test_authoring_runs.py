@@ -298,6 +298,24 @@ def test_an_approval_holds_back_steps(lib: Any, project: Project) -> None:
     assert project.read("notes") == "deployed\n"
 
 
+def test_an_approval_restricts_its_approvers() -> None:
+    @dg.pipeline
+    def flow() -> None:
+        dg.approval(role="operator", second_person=True)
+
+    step = flow.define({}).document["steps"]["approval"]
+    assert (step["role"], step["second_person"]) == ("operator", True)
+
+
+def test_a_namespace_needs_a_cluster(lib: Any) -> None:
+    @dg.pipeline
+    def flow() -> None:
+        lib.add(1)
+
+    with pytest.raises(dg.DagmarError, match="--namespace ml needs a cluster"):
+        flow.run(namespace="ml")
+
+
 def test_an_approval_shows_results_and_paths(lib: Any) -> None:
     @dg.pipeline
     def flow(city: str, data: dg.Dir) -> None:

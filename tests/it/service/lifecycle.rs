@@ -22,6 +22,7 @@ fn approve(target: &Target<'_>, run: &RunId) {
     let approval = ApprovalRequest {
         path: None,
         is_approved: true,
+        role: None,
         user: "anna".into(),
         comment: String::new(),
     };

@@ -2,9 +2,10 @@
 
 use serde_json::{Value as Json, json};
 
+use super::{add_member, as_member};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::Cluster;
-use crate::support::project::TestProject;
+use crate::support::project::{TestProject, wait_until};
 
 const PIPELINE: &str = "steps: {fit: {command: 'true'}}";
 
@@ -32,4 +33,32 @@ fn a_local_run_refuses_a_namespace() {
     let project = TestProject::with(PIPELINE);
     assert_exit(project.dagmar(&["run", "--namespace", "ml"]), 2, &["needs a cluster"]);
     assert_success(project.dagmar(&["run", "--namespace", "default"]));
+}
+
+#[test]
+fn a_member_sees_neither_the_workers_nor_the_queue_of_another_namespace() {
+    let cluster = Cluster::with("steps: {fit: {command: 'true', resources: {rigs: 1}}}");
+    let admin = |line: &str| cluster.dagmar(&Vec::from_iter(line.split(' ')));
+    let _workers = ["ml", "canary"].map(|name| {
+        assert_success(admin(&format!("namespace create {name}")));
+        assert_success(admin(&format!("run --run-id r --detach --namespace {name}")));
+        let host = format!("{name}-host");
+        let worker = cluster.spawn_worker(&["--data", &host, "--name", &host, "--namespace", name]);
+        wait_until("it has joined", || admin("worker ls").out.contains(&host).then_some(()));
+        worker
+    });
+    assert!(admin("top --once").out.contains("in namespace canary"));
+    assert!(admin("show other --namespace ml").err.contains("dagmar --namespace ml ls"));
+
+    add_member(&cluster, "anna", "admin", "ml");
+    for (line, own) in [
+        ("namespace ls", "ml"),
+        ("worker ls -o json", "ml-host"),
+        ("top --once", "in namespace ml"),
+        ("why r", "ml-host"),
+    ] {
+        let output = as_member(&cluster, "anna", line);
+        assert!(output.out.contains(own) && !output.out.contains("canary"), "{line}: {output:?}");
+    }
+    assert!(as_member(&cluster, "anna", "namespace set ml --weight 9").err.contains("E0401"));
 }

@@ -20,6 +20,7 @@ use dagmar_coordinator_core::deployment::{
     Activation, BackfillFilter, BackfillPlan, BackfillState, DueRun, Launch, MetConditions,
     NewVersion, PipelineChange, PipelineVersion,
 };
+use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_coordinator_core::{State, stored};
 
 use super::node::Node;
@@ -162,6 +163,9 @@ impl DeployedWorkload {
             name: POOL.into(),
             size: Some(size),
         }));
+        if !faults_stopped && self.random.chance(1, 6) {
+            commands.push(self.draw_team_command(state));
+        }
         let alerts = state.alerts().pending_after(0).into_iter();
         commands.extend(alerts.map(|alert| Command::AlertDone { number: alert.number }));
         for work in state.within_default().trigger_work(clock, true) {
@@ -259,12 +263,50 @@ impl DeployedWorkload {
                     backfill: None,
                 };
                 let (version, template) = (pipeline.current, pipeline.current_version().template);
-                let launch = Launch { name: name.clone(), version, template, due, retry: None };
+                let launch = Launch {
+                    name: name.clone(),
+                    version,
+                    template,
+                    due,
+                    retry: None,
+                    backfill_author: None,
+                };
                 return Some(self.submit(&launch, clock));
             }
             _ => return None,
         };
         Some(change.into_command(Namespace::DEFAULT, name.clone()))
+    }
+
+    /// Another team competes for the workers, and the quotas of both change. `State::check` verifies
+    /// them. Every step fits every quota, so all runs still end.
+    fn draw_team_command(&mut self, state: &State) -> Command {
+        let team = Namespace::parse("team").expect("the name is valid");
+        if state.namespaces().get(&team).is_none() {
+            return Command::Namespace { namespace: team, change: NamespaceChange::Create(vec![]) };
+        }
+        if self.random.chance(1, 3) {
+            let namespace = if self.random.chance(1, 2) { team } else { Namespace::DEFAULT };
+            let change = NamespaceChange::Update(vec![
+                NamespaceSetting::Weight(self.random.pick(&[1, 3])),
+                NamespaceSetting::CpuMillis(self.random.pick(&[None, Some(2_000), Some(5_000)])),
+                NamespaceSetting::LiveRuns(self.random.pick(&[None, Some(3), Some(10)])),
+            ]);
+            return Command::Namespace { namespace, change };
+        }
+        let request = self.request();
+        let graph = Graph { settings: PipelineSettings::default(), ..self.graphs["clock"].clone() };
+        let context = RunContext { namespace: team.to_field(), ..RunContext::default() };
+        Command::Submit(SubmitRun {
+            request,
+            run: RunId::new(&format!("team-{:08x}", request.0 - FIRST_REQUEST)),
+            is_generated_id: true,
+            tag: String::new(),
+            graph: Payload::Inline(graph::encode(&graph)),
+            parameters: Payload::Inline(stored::encode_parameters(&[])),
+            context: context.to_bytes().to_vec(),
+            history: Default::default(),
+        })
     }
 
     fn submit(&mut self, launch: &Launch, clock: WallTime) -> Command {

@@ -72,7 +72,8 @@ impl GuaranteeChecker {
     pub fn finish(&mut self, state: &State) {
         for (run, accepted) in &self.runs {
             assert!(accepted.record.is_some(), "run {run} was accepted and has no record");
-            let summary = state.within_default().find_summary(run);
+            let summary =
+                state.namespaces().names().find_map(|it| state.within(it).find_summary(run));
             let number = summary.map(|summary| summary.number);
             assert_eq!(number, Some(accepted.number), "run {run} has left no summary");
         }

@@ -2,7 +2,6 @@
 //! crash.
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
-use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::ConditionEvaluator;
@@ -514,14 +513,10 @@ impl ReplicaProcess {
             archiving.into_iter().partition(|(at, _)| *at <= env.now);
         self.archiving = later;
         for (_, run) in due {
-            if self.member.state().run(run).is_none() {
-                continue;
-            }
+            let Some(view) = self.member.state().run(run) else { continue };
+            let namespace = view.namespace().clone();
             env.guarantee_checker.check_record(self.member.state(), run, &env.lease_checker);
-            self.member.propose(
-                Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] },
-                None,
-            );
+            self.member.propose(Command::Archived { namespace, runs: vec![run] }, None);
         }
     }
 

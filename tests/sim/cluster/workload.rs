@@ -33,8 +33,13 @@ impl Request {
     }
 
     pub fn retry(id: RequestId, run: RunId, path: String) -> Self {
-        let command =
-            Command::RetryStep(RetryStep { namespace: Namespace::DEFAULT, request: id, run, path });
+        let command = Command::RetryStep(RetryStep {
+            namespace: Namespace::DEFAULT,
+            request: id,
+            run,
+            path,
+            by: None,
+        });
         Request { id, command, chunks: Vec::new() }
     }
 

@@ -18,7 +18,7 @@ impl State {
     pub(super) fn on_retry_step(
         &mut self,
         entry: EntryContext,
-        RetryStep { namespace, request, run, path }: &RetryStep,
+        RetryStep { namespace, request, run, path, by }: &RetryStep,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
@@ -41,6 +41,7 @@ impl State {
                     });
                 }
             };
+            state.runs.get_mut(slot).retried_by.extend(by.clone());
             let records = plan.into_records();
             *units += records.len() as u32;
             let imported = state.runs.get_mut(slot).imported.get_or_insert_default();

@@ -312,6 +312,7 @@ fn new_run(
         finalizer_timers: Default::default(),
         is_force_cancelled: false,
         paused_by: None,
+        retried_by: Default::default(),
         memory_increases: Default::default(),
         avoidances: Default::default(),
         resident_workers: Default::default(),

@@ -50,6 +50,7 @@ pub struct Launch {
     pub due: DueRun,
     /// For a backfill of steps: the run in which they run again, and their dot paths.
     pub retry: Option<(RunId, Vec<String>)>,
+    pub backfill_author: Option<String>,
 }
 
 impl NamespaceView<'_> {
@@ -91,12 +92,15 @@ impl NamespaceView<'_> {
                 let run = pipeline.latest_run(due.partition?).filter(|_| !steps.is_empty())?;
                 Some((run.id.clone(), steps.clone()))
             };
+            let author =
+                |due: &DueRun| Some(pipeline.backfills.get(&due.backfill?)?.plan.author.clone());
             launches.extend(pipeline.startable().take(LAUNCHES_MAX).map(|due| Launch {
                 name: name.clone(),
                 version: pipeline.current,
                 template: pipeline.current_version().template,
                 due: due.clone(),
                 retry: retry(due),
+                backfill_author: author(due),
             }));
         }
         launches
@@ -187,6 +191,7 @@ impl Launch {
         }
         submission.is_id_generated = true;
         let context = &mut submission.context;
+        context.other_initiators.extend(self.backfill_author.clone());
         context.scheduled_time = met.scheduled_time;
         context.deployment = Some(RunDeployment {
             pipeline: self.name.to_string(),

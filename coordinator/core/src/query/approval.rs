@@ -1,10 +1,12 @@
 //! Steps that wait for an approval.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::error::{sanitize, shell_quote};
-use dagmar_common::graph::{BindError, Wait};
+use dagmar_common::graph::{Approvers, BindError, Wait};
 use dagmar_common::ids::RunNo;
+use dagmar_common::member::Role;
 use dagmar_common::record::{ApprovalDecision, ApprovalPrompt, ShowRequest, display};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::template::Template;
@@ -21,9 +23,34 @@ pub struct PendingApproval {
     run: RunNo,
     node: u32,
     ticket: u64,
+    approvers: Approvers,
+    initiators: BTreeSet<String>,
+}
+
+/// Why a user may not decide an approval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApprovalDenial {
+    NeedsRole(Role),
+    NeedsSecondPerson,
 }
 
 impl PendingApproval {
+    /// Checks the decision of a user who has `role` in the run's namespace.
+    pub fn authorize(
+        &self,
+        decision: &ApprovalDecision,
+        role: Option<Role>,
+    ) -> Result<(), ApprovalDenial> {
+        if let Some(required) = self.approvers.role.filter(|required| role < Some(*required)) {
+            return Err(ApprovalDenial::NeedsRole(required));
+        }
+        let is_own = self.initiators.contains(&decision.user);
+        if self.approvers.second_person && decision.is_approved && is_own {
+            return Err(ApprovalDenial::NeedsSecondPerson);
+        }
+        Ok(())
+    }
+
     pub fn decision_command(&self, decision: ApprovalDecision) -> Command {
         let node_decision = NodeDecision::Approval(decision);
         Command::Decided {
@@ -46,11 +73,23 @@ pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
             run,
             node: *node,
             ticket: row.nodes.get(*node).at,
+            // A local run has only one user.
+            approvers: if state.is_local() { Approvers::default() } else { row.approvers(*node) },
+            initiators: row.initiators(),
         })
         .collect()
 }
 
 impl RunRow {
+    fn approvers(&self, row: u32) -> Approvers {
+        self.wait_at(row).map(Wait::approvers).unwrap_or_default()
+    }
+
+    /// The names of everybody who has submitted, started or retried the run.
+    pub(super) fn initiators(&self) -> BTreeSet<String> {
+        &self.context.fields.initiators() | &self.retried_by
+    }
+
     /// Names the steps that wait for an approval, if there are any.
     pub(super) fn awaited_approvals(&self) -> Option<String> {
         let first = self.awaiting_approval.first()?;
@@ -62,7 +101,15 @@ impl RunRow {
         let Some(message) = self.approval_message(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(&message)) };
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
-        let description = format!("waiting for `dagmar approve {step}`{message}");
+        let by = match self.approvers(row) {
+            Approvers { role: None, second_person: false } => String::new(),
+            Approvers { role: None, second_person: true } => " by a second person".to_owned(),
+            Approvers { role: Some(role), second_person: false } => format!(" by an {role}"),
+            Approvers { role: Some(role), second_person: true } => {
+                format!(" by a second person who is an {role}")
+            }
+        };
+        let description = format!("waiting for `dagmar approve {step}`{by}{message}");
         if self.wait_at(row).is_none_or(|wait| wait.show().is_empty()) {
             return description;
         }

@@ -22,7 +22,7 @@ mod wait_reasons;
 mod waits;
 mod worker;
 
-pub use approval::{PendingApproval, pending_approvals};
+pub use approval::{ApprovalDenial, PendingApproval, pending_approvals};
 pub use decision::{DecisionKind, DecisionRequest};
 pub use demand::{UnavailableWorkers, WorkerDemand};
 pub use namespace_status::NamespaceStatus;

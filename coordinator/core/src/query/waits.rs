@@ -26,6 +26,8 @@ pub struct ChildRequest {
     pub parent: ParentRun,
     /// The user who started the parent.
     pub submitter: Option<Submitter>,
+    /// Everybody who has submitted, started or retried the parent.
+    pub initiators: Vec<String>,
 }
 
 impl RunRow {
@@ -65,6 +67,7 @@ impl RunRow {
                         ticket: self.nodes.get(row).at,
                     },
                     submitter: context.owner().cloned(),
+                    initiators: self.initiators().into_iter().collect(),
                 })))
             }
             _ => None,

@@ -147,6 +147,11 @@ impl State {
         &self.audit
     }
 
+    /// Whether this is the state of a run in a directory. Only its worker enforces pools.
+    pub(crate) fn is_local(&self) -> bool {
+        self.scheduler.pools.are_external
+    }
+
     pub fn log_time(&self) -> LogTime {
         self.time
     }

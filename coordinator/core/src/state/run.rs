@@ -71,6 +71,8 @@ pub(crate) struct RunRow {
     pub is_force_cancelled: bool,
     /// The user who has paused the run.
     pub paused_by: Option<Arc<str>>,
+    /// The users who have retried steps of this generation.
+    pub retried_by: BTreeSet<String>,
     /// Nodes that request more memory than their task declares.
     pub memory_increases: BTreeMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.

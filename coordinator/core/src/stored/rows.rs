@@ -243,6 +243,7 @@ fields!(RunRow {
     wait_ends,
     lists,
     paused_by,
+    retried_by,
     memory_increases,
     avoidances,
     resident_workers,

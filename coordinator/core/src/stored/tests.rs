@@ -213,6 +213,7 @@ fn run_commands() -> Vec<Command> {
             request,
             run: run.clone(),
             path: "map.3".to_owned(),
+            by: None,
         }),
         Command::Archived { namespace: Namespace::DEFAULT, runs: vec![RunNo(5)] },
     ];

@@ -97,7 +97,8 @@ impl Cluster {
         let mut cluster = Cluster {
             harness,
             graphs: BTreeMap::new(),
-            last_request: 0,
+            // Above the request ids of the harness.
+            last_request: 1 << 64,
             context,
             idempotency_key: None,
             history: BTreeMap::new(),
@@ -239,6 +240,7 @@ impl Cluster {
             template: self.pipeline(name).current_version().template,
             due: DueRun { ticket: 0, trigger, partition, met, backfill: None },
             retry: None,
+            backfill_author: None,
         };
         self.submit(&launch)
     }

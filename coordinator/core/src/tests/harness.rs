@@ -336,6 +336,7 @@ impl Harness {
                 request,
                 run,
                 path,
+                by: None,
             })])
             .remove(0);
         self.settle();

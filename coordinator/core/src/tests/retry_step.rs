@@ -158,6 +158,7 @@ fn a_cancel_after_a_retry_loses_no_result() {
             request: RequestId(100),
             run: run.clone(),
             path,
+            by: None,
         };
         let cancel = Command::Cancel {
             namespace: Namespace::DEFAULT,

@@ -240,7 +240,8 @@ fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<
         if let Some(tree) = backend.working_tree() {
             tree.check_live_retry(access.run_log(run)?, &request.selection)?;
         }
-        access.retry_steps(run, request.request, request.selection.clone())
+        let by = request.submitter.as_ref().map(|submitter| submitter.name.as_str());
+        access.retry_steps(run, request.request, request.selection.clone(), by)
     })?;
     Ok(StartedRun::detached(request.run))
 }
