@@ -45,6 +45,7 @@ lint:
     cargo fmt --all --check
     typos
     buf lint proto
+    buf breaking proto --against proto/released.binpb
     cargo deny check --allow duplicate bans licenses sources
     cargo clippy --workspace --all-targets -- -D warnings
 
@@ -53,6 +54,14 @@ generate:
     DAGMAR_WRITE_PAGES=1 cargo test --workspace --lib commands::reference
     cargo build
     sdk/python/check --update-docs -k reference
+
+# Create the missing golden files; existing ones are never rewritten
+golden:
+    DAGMAR_WRITE_GOLDEN=1 cargo test --workspace --lib --test it golden
+
+# Record the API of a release, which later changes must not break
+freeze-api:
+    buf build proto --exclude-source-info --exclude-imports -o proto/released.binpb
 
 # Build the documentation site in target/site; needs zensical
 docs:
