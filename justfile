@@ -61,7 +61,7 @@ golden:
 
 # Record the API of a release, which later changes must not break
 freeze-api:
-    buf build proto --exclude-source-info --exclude-imports -o proto/released.binpb
+    buf build proto --exclude-source-info -o proto/released.binpb
 
 # Build the documentation site in target/site; needs zensical
 docs:
