@@ -2,8 +2,11 @@
 
 use std::fs::File;
 
+use dagmar_proto::v1;
+use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value as Json, json};
 
+use crate::cluster::stalled_clients::{GrpcClient, with_token};
 use crate::support::cluster::{Cluster, IDLE_PIPELINE};
 use crate::support::project::{CommandOutput, RunningCommand, wait_until};
 
@@ -91,14 +94,20 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
     succeed(&cluster, "namespace create ml");
     succeed(&cluster, "run --detach --run-id r");
     join(&cluster, "lead", "admin --namespace ml");
-    succeed(&cluster, "token create viewer --for stranger");
+    let grpc = GrpcClient::new(&cluster.address);
+    let live_runs = |member: &str| {
+        let token = succeed(&cluster, &format!("token create viewer --quiet --for {member}"));
+        let mut service = ClusterServiceClient::new(with_token(&grpc.connect(), token.trim()));
+        grpc.block_on(service.get_status(v1::GetStatusRequest {})).unwrap().get_ref().live_run_count
+    };
+    assert_eq!(["stranger", "viewer --namespace ml"].map(live_runs), [1, 0]);
     succeed(&cluster, "token create submitter --for shared --namespace ml --namespace default");
     let lead = |line: &str| as_user(&cluster, &format!("{line} --on lead"));
     assert_eq!(parse(&stdout(lead("ls -o json"))).len(), 0, "the context is in ml");
     let members = parse(&stdout(lead("member ls -o json")));
     assert_eq!(
         Json::from_iter(members.iter().map(|it| it["name"].clone())),
-        json!(["lead", "shared"])
+        json!(["lead", "shared", "viewer"])
     );
     assert_eq!(members[1]["roles"], json!([{"role": "submitter", "namespace": "ml"}]));
     assert!(!stdout(lead("token ls")).contains("shared"));
