@@ -234,6 +234,8 @@ pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
             .with_help(format!("dagmar member rm {name}    frees the name for a new member")),
         MemberRefusal::NotRevoked(name) => usage(format!("{name} still has access"))
             .with_help(format!("dagmar token revoke {name}    revokes it first")),
+        MemberRefusal::LastRole(name) => usage(format!("{name} would have no role left"))
+            .with_help(format!("dagmar token revoke {name}    ends its access")),
         MemberRefusal::Mismatch(name) => {
             usage(format!("{name} has other roles or labels than this token"))
                 .with_detail(

@@ -116,6 +116,7 @@ pub enum MemberRefusal {
     NotNamespaceAdmin(Namespace),
     TooManyTokens(String),
     NamespaceFull(Namespace),
+    LastRole(String),
 }
 
 impl MemberChange {
@@ -369,7 +370,16 @@ impl MemberTable {
                 Err(MemberRefusal::FixedRoles(member.name.clone()))
             }
             MemberKind::User | MemberKind::External(_) => {
-                self.member_mut(member.id).grants.set(role, scope);
+                let mut grants = member.grants.clone();
+                grants.set(role, scope);
+                // A member without roles would count against the limit of no namespace.
+                if grants.highest_role().is_none()
+                    && by.manages(member)
+                    && !by.administers_cluster()
+                {
+                    return Err(MemberRefusal::LastRole(member.name.clone()));
+                }
+                self.member_mut(member.id).grants = grants;
                 Ok(())
             }
         }

@@ -155,6 +155,13 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
         assert_eq!(it.revoke("ml", hidden), Err(NotFound(hidden.into())));
         assert_eq!(it.promote("ml", hidden, "ml"), Err(NotFound(hidden.into())));
     }
+    let unset = MemberChange::SetRole {
+        by: admin("ml"),
+        member: "own".into(),
+        role: None,
+        scope: scope("ml"),
+    };
+    assert_eq!(it.apply(unset), Err(LastRole("own".into())));
     assert_eq!(it.table, before);
     it.promote("ml", "colleague", "ml").unwrap();
     it.revoke("ml", "colleague").unwrap();
