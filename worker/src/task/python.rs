@@ -417,7 +417,7 @@ mod tests {
             assert_eq!(fs::read_to_string(path(name)).unwrap(), text);
         }
         assert_eq!(inode(), intact);
-        assert_ne!(first.own_file("ahead"), second.own_file("ahead"));
+        assert_ne!(first.preload_file("ahead"), second.preload_file("ahead"));
     }
 
     #[test]
