@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::NAMESPACE_HEADER;
 use dagmar_proto::json;
 use dagmar_proto::v1::web_service_server::WebServiceServer;
 pub use download::is_download;
@@ -101,7 +102,12 @@ async fn json_gateway(request: Request, next: Next) -> Response {
     if !json::is_call(&request) {
         return next.run(request).await;
     }
-    let call = tower::service_fn(move |request: axum::http::Request<Body>| {
+    // A transcoded call has new headers, but `dagmar ui` and GetSession need this one.
+    let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
+    let call = tower::service_fn(move |mut request: axum::http::Request<Body>| {
+        if let Some(namespace) = &namespace {
+            request.headers_mut().insert(NAMESPACE_HEADER, namespace.clone());
+        }
         let next = next.clone();
         async move {
             let request = request.map(axum::body::Body::new);

@@ -139,7 +139,8 @@ impl Claims {
                 ProviderKind::Users(_) => &provider.groups_claim,
                 ProviderKind::Jobs { .. } => "sub",
             };
-            return Err(Error::new(Code::Forbidden, format!("{name} has no role in this cluster"))
+            let message = format!("the account {name} has no role in this cluster");
+            return Err(Error::new(Code::Forbidden, message)
                 .with_detail(self.describe(telling_claim))
                 .with_help(format!(
                     "ask an admin to add a binding to providers.{}",
