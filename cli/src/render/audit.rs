@@ -22,7 +22,8 @@ pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
         let cell = |text: &str| Cell::plain(&escaped(non_empty(text).unwrap_or("-")));
         table.row(cells.into_iter().map(cell).collect());
     }
-    table.lines(screen)
+    // The details are what people search for, so they are never cut off.
+    table.lines(&Screen { width: usize::MAX, ..*screen })
 }
 
 pub fn json(record: &v1::AuditRecord) -> Json {
