@@ -383,6 +383,7 @@ mod tests {
             in_place: PathBuf::new(),
             library: root.clone(),
             own_dir: root.clone(),
+            preload_dir: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),
         };

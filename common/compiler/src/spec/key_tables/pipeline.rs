@@ -434,14 +434,14 @@ pub const TASK: Keys = Keys {
             "mutex",
             Text,
             "The name of a lock. Only one step with this name runs at a time, across all runs of \
-             a directory or cluster. Implies `exclusive`.",
+             a directory or namespace. Implies `exclusive`.",
         )
         .guide("guides/pools"),
         key(
             "pool",
             Text,
             "The pool in which the step holds a slot while it runs. `dagmar pool set` sets the \
-             number of slots, which all runs of a directory or cluster share.",
+             number of slots, which all runs of a directory or namespace share.",
         )
         .guide("guides/pools"),
         key(
