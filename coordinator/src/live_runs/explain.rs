@@ -73,7 +73,7 @@ pub fn no_workers_message(has_any_joined: bool) -> String {
     if has_any_joined {
         "no worker is connected; the run will wait until one reconnects"
     } else {
-        "no worker has joined yet; start one with: dagmar worker --join ADDRESS"
+        "no worker has joined yet that may run it; start one with: dagmar worker --join ADDRESS"
     }
     .to_owned()
 }
@@ -329,7 +329,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         }
         WaitReason::Unschedulable { cpu_millis, placement, workers } if workers.is_empty() => {
             format!(
-                "needs {}, but the cluster has no workers",
+                "needs {}, but no worker has joined that may run it",
                 format_requirements(cpu_millis, &placement)
             )
         }

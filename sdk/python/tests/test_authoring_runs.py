@@ -312,7 +312,7 @@ def test_a_namespace_needs_a_cluster(lib: Any) -> None:
     def flow() -> None:
         lib.add(1)
 
-    with pytest.raises(dg.DagmarError, match="--namespace ml needs a cluster"):
+    with pytest.raises(dg.Error, match="--namespace ml needs a cluster"):
         flow.run(namespace="ml")
 
 

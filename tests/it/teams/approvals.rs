@@ -60,3 +60,23 @@ fn a_local_approval_does_not_count_on_a_cluster() {
     assert_success(project.dagmar(&["send", "r", &cluster.address, "--detach"]));
     assert_refused(cluster.dagmar(&["approve", "r"]), "by a second person");
 }
+
+#[test]
+fn a_child_of_a_deployed_run_and_its_reproduction_need_a_second_person() {
+    let cluster = Cluster::with("steps: {gate: {type: approval, second_person: true}}");
+    cluster.project.write("outer.yaml", "steps: {call: {type: run, pipeline: inner}}");
+    assert_success(cluster.dagmar(&["deploy", "pipeline.yaml", "--name", "inner"]));
+    assert_success(cluster.dagmar(&["deploy", "outer.yaml"]));
+    for name in ["anna", "bob"] {
+        add_member(&cluster, name, "submitter", "default");
+    }
+    for line in ["run outer", "reproduce @latest"] {
+        let started = start_as_member(&cluster, "anna", line);
+        wait_until("the step asks", || {
+            cluster.dagmar(&["why", "@latest"]).out.contains("dagmar approve").then_some(())
+        });
+        assert_refused(as_member(&cluster, "anna", "approve @latest"), "by a second person");
+        assert_success(as_member(&cluster, "bob", "approve @latest"));
+        assert_success(started.wait());
+    }
+}

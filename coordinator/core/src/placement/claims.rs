@@ -3,14 +3,25 @@
 //! It claims the step's resources on one worker, and the namespaces after it get only the rest.
 //! Otherwise their smaller steps would take every fraction of a CPU that becomes free. Claims are
 //! made anew in each round, so they follow the order of fair share.
+//!
+//! What a claim keeps idle counts like use. Beyond the namespace's fair share, it holds only in
+//! windows, which take a quarter of the time. They double in length, so that the step finally
+//! outlasts those in its way. Changing the constants below needs a new rule level.
 
 use std::cmp::Reverse;
 
 use dagmar_common::graph::amount_of;
 use dagmar_common::ids::WorkerNo;
+use dagmar_common::time::{LogTime, Span};
 
 use super::SchedulingClass;
+use super::fair_share::ClusterCapacity;
+use super::quota::Allocation;
 use crate::state::State;
+
+const FIRST_WINDOW: Span = Span::from_secs(10);
+/// The number of classes for which a namespace tries to claim a worker in one round.
+const CLASSES_TRIED_MAX: usize = 8;
 
 /// The resources for one trial of a class on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,19 +30,107 @@ pub(crate) struct Claim {
     pub worker: WorkerNo,
 }
 
+/// Whether claims beyond the fair share hold, and when that changes.
+struct Window {
+    is_open: bool,
+    until: LogTime,
+}
+
+impl Window {
+    /// After the first window, the last quarter of each doubling of the time `since` is open.
+    fn at(since: LogTime, now: LogTime) -> Window {
+        let Some(doublings) = ((now.0 - since.0) / FIRST_WINDOW.0).checked_ilog2() else {
+            return Window { is_open: true, until: since + FIRST_WINDOW };
+        };
+        let period = FIRST_WINDOW.0 << doublings;
+        let (opens, closes) = (since + Span(2 * period - period / 4), since + Span(2 * period));
+        let is_open = now >= opens;
+        Window { is_open, until: if is_open { closes } else { opens } }
+    }
+}
+
 impl State {
     /// Claims a worker for the first of these classes that any worker can run.
-    pub(super) fn claim_worker(&mut self, classes: &[u32]) {
+    pub(super) fn claim_worker(&mut self, classes: &[u32], capacity: ClusterCapacity) {
         let has_claim = |class: &u32| self.scheduler.claims.iter().any(|it| it.class == *class);
         let mut classes: Vec<u32> = self.startable(classes).filter(|it| !has_claim(it)).collect();
         classes.sort_by_cached_key(|class| self.serving_order(*class));
-        let claim = classes.into_iter().find_map(|class| {
-            (0..self.workers.rows.len() as u32)
-                .map(|worker| Claim { class, worker: WorkerNo(worker) })
-                .filter(|claim| self.is_claimable(*claim))
-                .min_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()))
+        let options = classes.into_iter().map(|class| {
+            let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
+            let claims = workers.map(|worker| Claim { class, worker });
+            let mut claims: Vec<Claim> = claims.filter(|it| self.is_claimable(*it)).collect();
+            claims.sort_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()));
+            claims
         });
-        self.scheduler.claims.extend(claim);
+        let claim = options
+            .filter(|claims| !claims.is_empty())
+            .take(CLASSES_TRIED_MAX)
+            .flatten()
+            .find(|claim| self.is_justified(*claim, capacity));
+        if let Some(claim) = claim {
+            self.add_claim(claim, capacity);
+        }
+    }
+
+    pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
+        if self.idles_beyond_share(claim, capacity) {
+            let namespace = self.scheduler.classes[claim.class as usize].namespace.clone();
+            let now = self.log_time();
+            self.scheduler.account_mut(&namespace).overclaiming_since.get_or_insert(now);
+        }
+        self.scheduler.claims.push(claim);
+    }
+
+    /// Whether other namespaces have to respect this claim now.
+    pub(super) fn is_justified(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
+        let namespace = &self.scheduler.classes[claim.class as usize].namespace;
+        let since = self.scheduler.account(namespace).overclaiming_since;
+        let is_open = since.is_none_or(|since| Window::at(since, self.log_time()).is_open);
+        (is_open || !self.idles_beyond_share(claim, capacity)) && self.fits_beside_own(claim)
+    }
+
+    fn idles_beyond_share(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
+        let class = &self.scheduler.classes[claim.class as usize];
+        let claims = self.scheduler.claims.iter().copied().chain([claim]);
+        let own = claims
+            .filter(|it| self.scheduler.classes[it.class as usize].namespace == class.namespace);
+        let claimed =
+            own.map(|it| self.claimed_by(it)).fold(Allocation::default(), Allocation::plus);
+        self.workers.get(claim.worker).free_cpu_millis() > 0
+            && self.exceeds_fair_share(&class.namespace, claimed, capacity)
+    }
+
+    fn claimed_by(&self, claim: Claim) -> Allocation {
+        let class = &self.scheduler.classes[claim.class as usize];
+        let mut claimed = class.allocation();
+        if class.is_isolated {
+            claimed.cpu_millis = self.workers.get(claim.worker).cpu_millis.into();
+        }
+        claimed
+    }
+
+    /// Whether the trial would fit if only other namespaces made room.
+    fn fits_beside_own(&self, claim: Claim) -> bool {
+        let class = &self.scheduler.classes[claim.class as usize];
+        let worker = self.workers.get(claim.worker);
+        let leases = self.leases_of(claim.worker).filter_map(|fence| self.leases.live(fence));
+        let running = leases.take_while(|lease| lease.is_charged);
+        let classes = running.map(|lease| &self.scheduler.classes[lease.class as usize]);
+        let own: Vec<_> = classes.filter(|other| other.namespace == class.namespace).collect();
+        let cpu_millis: u64 = own.iter().map(|it| u64::from(it.cpu_millis())).sum();
+        cpu_millis + self.claimed_by(claim).cpu_millis <= u64::from(worker.cpu_millis)
+            && class.placement.amounts.iter().all(|(name, needed)| {
+                let held = own.iter().map(|it| amount_of(&it.placement.amounts, name));
+                held.fold(*needed, u64::saturating_add) <= amount_of(&worker.resources, name)
+            })
+    }
+
+    /// Requests a round for the time at which the next window opens or closes.
+    pub(super) fn recheck_windows(&mut self, now: LogTime) {
+        let starts = self.scheduler.accounts.values().filter_map(|it| it.overclaiming_since);
+        if let Some(change) = starts.map(|since| Window::at(since, now).until).min() {
+            self.scheduler.recheck(change);
+        }
     }
 
     /// Whether a trial of the class starts on the worker once the claimed resources are free.

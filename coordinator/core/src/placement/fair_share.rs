@@ -8,7 +8,7 @@
 use dagmar_common::graph::{GPUS, MEMORY, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::time::LogTime;
+use dagmar_common::time::{LogTime, Span};
 
 use super::quota::{Allocation, QuotaResource};
 use super::{Scheduler, WaitingClasses};
@@ -16,6 +16,10 @@ use crate::state::State;
 
 /// The share of a namespace of weight 1 that holds all of a resource.
 const WHOLE_SHARE: u128 = 1 << 48;
+/// The most time that adds up in a lead. Changing these needs a new rule level.
+const HISTORY: Span = Span::from_secs(3_600);
+/// The same for a namespace within its fair share, which owes the others no more than a turn.
+const HISTORY_WITHIN_SHARE: Span = Span::from_secs(5);
 
 /// What a namespace holds, and has held. Only namespaces with leases or ready trials have one, so
 /// a namespace that was idle has neither credit nor debt.
@@ -27,6 +31,10 @@ pub(crate) struct Account {
     pub lead: u128,
     /// By how much the lead grows in each microsecond.
     pub lead_rate: u128,
+    /// The lead stops growing here.
+    pub lead_limit: u128,
+    /// When it first claimed more than its fair share, unless it has got that much since.
+    pub overclaiming_since: Option<LogTime>,
     pub last_fence: u64,
     /// The class for one of whose trials quota is set aside.
     pub quota_reserved_for: Option<u32>,
@@ -38,6 +46,8 @@ pub(super) struct ClusterCapacity {
     resources: Allocation,
     /// Steps that request very little exhaust these before any resource.
     leases: u64,
+    /// The share of each active namespace if all of them used all they could.
+    fair_share: u128,
 }
 
 /// The share of a namespace now, and once its next step has started.
@@ -80,9 +90,11 @@ impl Scheduler {
         let elapsed = u128::from(now.0 - std::mem::replace(&mut self.accounted_until, now).0);
         self.accounts.retain(|namespace, account| {
             let rate = std::mem::take(&mut account.lead_rate);
-            account.lead = account.lead.saturating_add(rate.saturating_mul(elapsed));
+            let room = account.lead_limit.saturating_sub(account.lead);
+            account.lead += rate.saturating_mul(elapsed).min(room);
             let is_waiting = waiting.contains_key(namespace);
             account.quota_reserved_for.take_if(|_| !is_waiting);
+            account.overclaiming_since.take_if(|_| !is_waiting);
             account.leases > 0 || is_waiting
         });
         for namespace in waiting.keys() {
@@ -117,7 +129,10 @@ impl Scheduler {
 
 impl State {
     pub(super) fn cluster_capacity(&self) -> ClusterCapacity {
-        let mut capacity = ClusterCapacity::default();
+        let weights =
+            self.scheduler.accounts.keys().map(|it| u128::from(self.namespaces.weight(it)));
+        let fair_share = WHOLE_SHARE / weights.sum::<u128>().max(1);
+        let mut capacity = ClusterCapacity { fair_share, ..ClusterCapacity::default() };
         for worker in self.workers.rows.iter().filter(|it| it.is_ready(self.leader_epoch)) {
             capacity.leases += u64::from(self.ruleset.worker_leases);
             capacity.resources = capacity.resources.plus(Allocation {
@@ -144,14 +159,34 @@ impl State {
         Standing { share, next_share: next_share.max(share + 1) }
     }
 
+    pub(super) fn exceeds_fair_share(
+        &self,
+        namespace: &Namespace,
+        claimed: Allocation,
+        capacity: ClusterCapacity,
+    ) -> bool {
+        let Account { used, leases, .. } = self.scheduler.account(namespace);
+        self.share(namespace, used.plus(claimed), leases, capacity) > capacity.fair_share
+    }
+
     /// Makes the lead of each namespace grow until the next entry if another one waits.
     pub(super) fn set_lead_rates(&mut self, waiting: &WaitingClasses, capacity: ClusterCapacity) {
-        let blocked = waiting.iter().filter(|(_, it)| self.startable(it).next().is_some());
+        let has_worker = |class: u32| {
+            let class = &self.scheduler.classes[class as usize];
+            self.workers.rows.iter().any(|worker| self.is_usable(worker, class))
+        };
+        let blocked = waiting.iter().filter(|(_, it)| self.startable(it).any(has_worker));
         let blocked: Vec<&Namespace> = blocked.map(|(namespace, _)| namespace).collect();
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {
             if blocked.iter().any(|other| *other != namespace) {
                 account.lead_rate = self.share(namespace, account.used, account.leases, capacity);
+                let history = if account.lead_rate > capacity.fair_share {
+                    HISTORY
+                } else {
+                    HISTORY_WITHIN_SHARE
+                };
+                account.lead_limit = account.lead_rate.saturating_mul(history.0.into());
             }
         }
         self.scheduler.accounts = accounts;

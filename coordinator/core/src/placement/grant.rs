@@ -89,6 +89,7 @@ impl State {
         }
         if let Some(capacity) = shared {
             self.set_lead_rates(waiting, capacity);
+            self.recheck_windows(entry.now);
             self.recall_contested(waiting, out);
         }
         self.rebalance(out);
@@ -112,13 +113,20 @@ impl State {
             let is_alone = contenders.len() == 1;
             match self.take_turn(&mut contenders[index], is_alone, round, out) {
                 TurnResult::Granted => {
-                    self.scheduler.rebase_leads(contenders.iter().map(|it| it.namespace))
+                    self.scheduler.rebase_leads(contenders.iter().map(|it| it.namespace));
+                    let (namespace, nothing) = (contenders[index].namespace, Allocation::default());
+                    if round
+                        .shared
+                        .is_some_and(|it| self.exceeds_fair_share(namespace, nothing, it))
+                    {
+                        self.scheduler.account_mut(namespace).overclaiming_since = None;
+                    }
                 }
                 TurnResult::Claimed => {}
                 TurnResult::Finished => {
                     let finished = contenders.remove(index);
-                    if !is_alone {
-                        self.claim_worker(finished.classes);
+                    if let Some(capacity) = round.shared.filter(|_| !is_alone) {
+                        self.claim_worker(finished.classes, capacity);
                     }
                     continue;
                 }
@@ -176,9 +184,11 @@ impl State {
             {
                 return TurnResult::Granted;
             }
-            self.scheduler.claims.push(claim);
-            contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
-            return TurnResult::Claimed;
+            if let Some(capacity) = round.shared.filter(|it| self.is_justified(claim, *it)) {
+                self.add_claim(claim, capacity);
+                contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
+                return TurnResult::Claimed;
+            }
         }
         open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
         while let Some(mut search) = open.pop() {

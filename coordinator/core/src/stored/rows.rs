@@ -319,7 +319,16 @@ fields!(Scheduler {
     accounted_until,
     claims
 });
-fields!(Account { used, leases, lead, lead_rate, last_fence, quota_reserved_for });
+fields!(Account {
+    used,
+    leases,
+    lead,
+    lead_rate,
+    lead_limit,
+    overclaiming_since,
+    last_fence,
+    quota_reserved_for
+});
 fields!(Allocation { cpu_millis, gpus, memory });
 fields!(Claim { class, worker });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });

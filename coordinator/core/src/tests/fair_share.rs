@@ -161,6 +161,47 @@ fn a_share_is_that_of_the_dominant_resource() {
     assert_eq!((harness.leases_in("etl"), harness.leases_in("ml")), (5, 3));
 }
 
+#[test]
+fn nothing_is_claimed_for_a_step_that_its_own_namespace_blocks() {
+    let mut harness = Harness::new(3);
+    harness.submit_to("etl", &[task("tiny").cpus(1), task("whole").cpus(3_000)]);
+    harness.time += RESERVE_AFTER.0;
+    harness.submit_to("ml", &many(3, |step| step));
+    assert_eq!(harness.leases_in("ml"), 2);
+}
+
+#[test]
+fn a_claim_beyond_the_fair_share_gives_way_and_succeeds_later() {
+    let mut harness = Harness::new(3);
+    harness.submit_to("ml", &[task("long")]);
+    harness.submit_to("etl", &[task("whole").cpus(3_000)]);
+    harness.submit_to("ml", &many(60, |step| step));
+    assert_eq!(harness.leases_in("ml"), 1);
+    harness.time = harness.state.next_deadline().expect("the window closes").0;
+    harness.apply(vec![Command::Continue]);
+    harness.settle();
+    assert_eq!((harness.time, harness.leases_in("ml")), (Span::from_secs(10).0, 3));
+    assert!((0..50).any(|_| {
+        finish_oldest(&mut harness, 7);
+        harness.running_paths() == ["whole"]
+    }));
+}
+
+#[test]
+fn use_within_the_fair_share_leaves_little_debt() {
+    let mut harness = Harness::new(3);
+    harness.submit_to("ml", &[task("long")]);
+    harness.submit_to("etl", &[task("whole").cpus(3_000)]);
+    harness.time += Span::from_secs(45).0;
+    harness.submit_to("etl", &many(20, |step| step));
+    harness.submit_to("ml", &[task("next")]);
+    assert!((0..4).any(|step| {
+        harness.time += Span::from_secs(2).0;
+        harness.succeed(&format!("s{step}"), &[]);
+        harness.leases_in("ml") == 2
+    }));
+}
+
 const TEAMS: [&str; 3] = ["default", "etl", "ml"];
 
 /// The harness checks the quotas, the idle workers and a restored replica after every entry.

@@ -99,7 +99,7 @@ pub(crate) fn reproduce(
 
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
-    results::replay_waits(&mut graph, &reproduction);
+    results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
     let bytes = results::collect(&archive, &recording, &graph, &reproduction)?.to_bytes();
     let blob = Digest::of(&bytes);
     backend.store_blobs(&mut |sink| sink.put_bytes(blob, bytes.clone()))?;

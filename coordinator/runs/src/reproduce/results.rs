@@ -8,7 +8,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{
     CompositeMode, Function, Graph, NodeKind, Replay, ReplayMode, Task, TaskCommand,
 };
-use dagmar_common::ids::{Digest, TaskNo};
+use dagmar_common::ids::{Digest, TaskNo, WaitNo};
 use dagmar_common::lease::{ExitReason, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
@@ -19,8 +19,9 @@ use super::recording::Recording;
 use super::remove_tracking;
 use crate::archive::Archive;
 
-/// Turns approvals, waits and child runs into tasks that repeat the recorded results.
-pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction) {
+/// Turns approvals, waits and child runs into tasks that repeat the recorded results. On a
+/// cluster, an approval with restricted approvers asks again, since the steps behind it run again.
+pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cluster: bool) {
     if graph.waits.is_empty() {
         return;
     }
@@ -33,13 +34,21 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction) {
         replay: Some(Replay { results: Digest::default(), mode }),
         ..Task::default()
     });
+    let mut kinds = Vec::new();
+    for wait in std::mem::take(&mut graph.waits) {
+        if is_cluster && wait.approvers().is_restricted() {
+            kinds.push(NodeKind::Wait(WaitNo(graph.waits.len() as u32)));
+            graph.waits.push(wait);
+        } else {
+            kinds.push(NodeKind::Task(task));
+        }
+    }
     for section in &mut graph.sections {
         section.map_kinds(|kind| match kind {
-            NodeKind::Wait(_) => NodeKind::Task(task),
+            NodeKind::Wait(wait) => kinds[wait.0 as usize],
             other => other,
         });
     }
-    graph.waits.clear();
 }
 
 /// The results of the steps that a reproduction with this graph may replay.
