@@ -28,6 +28,9 @@ use crate::stages::single_line;
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// The delay after a coordinator has refused this worker. The worker does not exit, because the
+/// cause may be a wrong clock, and a restart would only repeat the attempt sooner.
+pub const REFUSAL_DELAY: Duration = Duration::from_secs(15);
 /// How often a connected worker checks whether its certificate needs renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -111,6 +114,9 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
                 (backoff, last_message) = (BACKOFF_MIN, String::new());
             }
             Err(error) => {
+                if error.code == Code::Forbidden {
+                    backoff = REFUSAL_DELAY;
+                }
                 // Log a repeated error only once.
                 let description = single_line(&error);
                 if description != last_message {
@@ -143,8 +149,6 @@ async fn run_stream(
     // The server answers the call with the headers of its response, before any message.
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
-    tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
-    systemd::status(format_args!("connected to {}", join.endpoints));
     let _ = send_event(events, DaemonEvent::Opened(stream, LeaseSender { messages, _open: open }));
     let mut background = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED_HEADER) {
@@ -154,7 +158,7 @@ async fn run_stream(
         .spawn(join.coordinators.clone().refresh(join.credentials.clone(), connection.clone()));
     background.spawn(renew(join.clone(), connection));
     let result = tokio::select! {
-        result = read_responses(responses.into_inner(), stream, events) => result,
+        result = read_responses(join, responses.into_inner(), stream, events) => result,
         _ = closed => Ok(()),
     };
     background.abort_all();
@@ -176,11 +180,13 @@ async fn renew(join: JoinConfig, connection: Connection) {
 }
 
 async fn read_responses(
+    join: &JoinConfig,
     mut responses: Streaming<v1::LeaseResponse>,
     stream: StreamNo,
     events: &Sender<DaemonEvent>,
 ) -> Result<(), Error> {
     let mut starts = StartDecoder::default();
+    let mut is_accepted = false;
     loop {
         let response = match responses.message().await {
             Ok(Some(response)) => response,
@@ -192,6 +198,11 @@ async fn read_responses(
                 return Ok(());
             }
         };
+        // Until the coordinator answers the hello, it may still refuse this worker.
+        if !std::mem::replace(&mut is_accepted, true) {
+            tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
+            systemd::status(format_args!("connected to {}", join.endpoints));
+        }
         let message = match to_worker(response, &mut starts) {
             Ok(message) => message,
             Err(malformed) => {

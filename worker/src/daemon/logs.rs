@@ -21,7 +21,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 use super::DaemonEvent;
-use super::lease_stream::JoinConfig;
+use super::lease_stream::{JoinConfig, REFUSAL_DELAY};
 use super::removals::Removals;
 
 /// How often to check for new output.
@@ -82,6 +82,10 @@ async fn upload(
                 if let Err(error) = upload.run(join, &mut removals).await {
                     tracing::warn!(%error, "cannot upload step logs to {address}; retrying");
                 }
+            }
+            // The lease stream reports the reason.
+            Err(status) if status.code() == tonic::Code::PermissionDenied => {
+                tokio::time::sleep(REFUSAL_DELAY).await;
             }
             Err(status) => tracing::debug!(%status, "cannot start uploading step logs"),
         }

@@ -22,7 +22,7 @@
 - name: Check whether the cluster accepts this worker
   ansible.builtin.command: systemctl show --property StatusText --value dagmar-worker
   register: dagmar_status
-  until: dagmar_status.stdout is search('^connected to|removed from this cluster|another cluster')
+  until: dagmar_status.stdout is search('^connected to|removed from this cluster|no longer knows|another cluster')
   retries: 15
   delay: 1
   changed_when: false
@@ -33,7 +33,7 @@
 - name: Enroll a new worker
   when: >-
     not ansible_check_mode and (not dagmar_certificate.stat.exists
-    or dagmar_status.stdout | default('') is search('removed from this cluster|another cluster'))
+    or dagmar_status.stdout | default('') is search('removed from this cluster|no longer knows|another cluster'))
   block:
     - name: Create a join token
       ansible.builtin.command:
