@@ -217,7 +217,7 @@ fn the_cli_the_sdks_and_the_web_ui_work_through_nginx() {
     user.terminal.save("doubled.py", PYTHON);
     user.assert_prints("python doubled.py", "result 42");
     user.assert_prints(env!("CARGO_BIN_EXE_test-squares"), " in all: 30");
-    user.assert_fails("dagmar token create admin", "anna has the role submitter");
+    user.assert_fails("dagmar token create admin", "anna needs the role admin");
     let revoked =
         cluster.dagmar(&["token", "revoke", "anna"], &cluster.coordinator(COORDINATORS[0]).0);
     assert_eq!(revoked.code, Some(0), "{revoked:?}");

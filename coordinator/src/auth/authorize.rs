@@ -161,22 +161,26 @@ impl Authorizer {
         if let Some(address) = client_address(request) {
             request.extensions_mut().insert(address);
         }
-        let attempt = self.read_attempt(request)?;
+        let attempt = self.read_attempt(request).inspect_err(|_| {
+            let credential = self.credential(request).unwrap_or(Credential::None);
+            self.name_refused_caller(request, &credential);
+        })?;
         request.extensions_mut().insert(attempt.namespace.clone());
         let decision = self.decide(&attempt).await;
-        let known = decision.clone().ok().or_else(|| {
-            let view = self.members.view();
-            attempt.identify(&view).ok().or_else(|| view.holder_of(&attempt.credential))
-        });
-        if let Some(caller) = known {
-            request.extensions_mut().insert(caller);
-        }
-        let caller = decision?;
+        let caller =
+            decision.inspect_err(|_| self.name_refused_caller(request, &attempt.credential))?;
+        request.extensions_mut().insert(caller.clone());
         if let Caller::Member(identity) = &caller {
             self.members.register_if_external(identity);
         }
         let permit = self.acquire_permit(attempt.rule, &caller)?;
         Ok((attempt, permit))
+    }
+
+    fn name_refused_caller(&self, request: &mut Request, credential: &Credential) {
+        if let Some(holder) = self.members.view().holder_of(credential) {
+            request.extensions_mut().insert(holder);
+        }
     }
 
     fn read_attempt(&self, request: &Request) -> Result<Attempt, Error> {

@@ -10,7 +10,7 @@ use dagmar_coordinator_core::members::{
     Invitation, MemberChange, MemberKind, MemberRefusal, NewToken, ROWS_PER_NAMESPACE_MAX,
     SsoSubject, TOKENS_PER_MEMBER_MAX,
 };
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, user};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
@@ -93,11 +93,14 @@ impl Members {
     }
 
     pub fn change(&self, change: MemberChange) -> Result<(), Error> {
+        if let Some(namespace) = self.view().members.namespace_of(&change) {
+            AuditScope::set_namespace(&namespace);
+        }
         propose_durably(&self.driver, &Command::Member(Box::new(change)))
     }
 
     pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
-        check_client_name(&invitation.name)?;
+        check_new_name(&invitation.name)?;
         let Invitation { role, token, max_uses, .. } = invitation;
         AuditScope::add_detail("name", &invitation.name);
         AuditScope::add_detail("token_id", token.id);
@@ -118,7 +121,7 @@ impl Members {
         grants: Grants,
         lifetime: Span,
     ) -> Result<IssuedToken, Error> {
-        check_client_name(name)?;
+        check_new_name(name)?;
         let role = grants.highest_role().filter(|role| !role.is_for_machines());
         let role =
             role.ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
@@ -154,12 +157,14 @@ impl Members {
     pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<(String, String), Error> {
         let token = self.authority.tokens.verify_join_token(token, clock::wall())?;
         let key = key_id(signing_request)?;
-        // The caller is anonymous, so a token that no longer works must not cost a write.
+        // The caller is anonymous, so a token that no longer works must not reach the log.
         let table = self.driver.read(|state| state.members().clone())?;
-        let member = table.check_redemption(token, key).map_err(refusal_error)?;
-        AuditScope::identify(&member.name);
+        if let Some(holder) = table.holder(token) {
+            AuditScope::identify(&holder.name);
+        }
         AuditScope::add_detail("token_id", token);
         AuditScope::add_detail("key_id", format!("{:032x}", key.0));
+        let member = table.check_redemption(token, key).map_err(refusal_error)?;
         self.change(MemberChange::Redeem { token, key })?;
         let (role, name) = match member.kind {
             MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),
@@ -199,6 +204,16 @@ impl Members {
     }
 }
 
+/// Callers with the local token are recorded as this process's user, so no member may pass for it.
+fn check_new_name(name: &str) -> Result<(), Error> {
+    if name.eq_ignore_ascii_case(user::name()) {
+        let message = format!("the name {name} is reserved for the user who runs the coordinator");
+        return Err(Error::new(Code::Usage, message)
+            .with_help(format!("choose another name, such as {name}@laptop")));
+    }
+    check_client_name(name)
+}
+
 pub(crate) fn new_token(lifetime: Span) -> Result<NewToken, Error> {
     Ok(NewToken { id: TokenId(random_id()?), expires_at: clock::wall().plus(lifetime) })
 }
@@ -206,7 +221,7 @@ pub(crate) fn new_token(lifetime: Span) -> Result<NewToken, Error> {
 pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
     let invalid = |message: &str| {
         Error::new(Code::Forbidden, message)
-            .with_help("ask an admin for a new token: dagmar token create ROLE")
+            .with_help("ask an admin for a new token from `dagmar token create`")
     };
     let usage = |message: String| Error::new(Code::Usage, message);
     match refusal {
@@ -249,8 +264,12 @@ pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
             ),
         MemberRefusal::NotClusterAdmin => {
             Error::new(Code::Forbidden, "this requires the role admin in the whole cluster")
-                .with_help("pass --namespace to grant a role in a namespace that you administer")
-                .with_help("dagmar member unset NAME --namespace NAMESPACE    removes a role there")
+                .with_detail(
+                    "the admin of a namespace cannot grant a role without --namespace, admit \
+                     workers, revoke members with roles elsewhere, or reuse or remove members \
+                     that others have created",
+                )
+                .with_help("ask an admin of the cluster")
         }
         MemberRefusal::NotNamespaceAdmin(namespace) => {
             let message = format!("namespace {namespace} does not exist, or you are not its admin");

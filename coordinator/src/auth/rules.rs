@@ -96,13 +96,12 @@ pub(crate) fn permits(rule: &MethodRule, member: &Identity, namespace: &Namespac
 
 fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> Error {
     let (name, method) = (&member.name, rule.path.rsplit('/').next().unwrap_or_default());
-    let error = Error::new(Code::Forbidden, format!("{name} has the role {}", member.role));
     let Some(role) = rule.role else {
         let callers = if rule.workers { "workers" } else { "coordinators" };
-        return error.with_detail(format!("{method} is only for {callers}"));
+        return Error::new(Code::Forbidden, format!("{method} is only for {callers}"));
     };
     let (place, flag) = match rule.scope {
-        Scope::Cluster | Scope::EveryNamespace if member.role >= role => {
+        Scope::Cluster | Scope::EveryNamespace => {
             (" in the whole cluster".to_owned(), " --all-namespaces".to_owned())
         }
         Scope::Namespace | Scope::Any if !namespace.is_default() => {
@@ -110,7 +109,6 @@ fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespac
         }
         _ => Default::default(),
     };
-    error
-        .with_detail(format!("{method} requires the role {role}{place}"))
+    Error::new(Code::Forbidden, format!("{name} needs the role {role}{place} for {method}"))
         .with_help(format!("dagmar member set {name} {role}{flag}    as an admin"))
 }

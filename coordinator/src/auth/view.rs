@@ -100,15 +100,14 @@ impl AccessView {
         Ok(Caller::Member(Arc::new(identity)))
     }
 
-    /// Who has presented a credential, even an expired or revoked one. The result has no rights: it
-    /// is for the record of a refusal.
+    /// Who has presented a credential, even an expired or revoked one. The result is only
+    /// for the record of a refusal.
     pub fn holder_of(&self, credential: &Credential) -> Option<Caller> {
         let name = match credential {
             Credential::Certificate { holder, .. } => &holder.name,
-            Credential::ApiToken { id, .. } => {
-                &self.members.member(self.members.token(*id)?.member)?.name
-            }
-            Credential::None | Credential::LocalToken | Credential::LocalUrl => return None,
+            Credential::ApiToken { id, .. } => &self.members.holder(*id)?.name,
+            Credential::LocalToken => return Some(Caller::Local),
+            Credential::None | Credential::LocalUrl => return None,
         };
         let named = Identity::unlisted(name, Role::Viewer, Credential::None);
         Some(Caller::Member(Arc::new(Identity { grants: Grants::default(), ..named })))

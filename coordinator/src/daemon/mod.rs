@@ -204,7 +204,7 @@ fn run_daemon(
     let access_service = AccessGrpc::server(member_registry.clone(), external);
     let routes = namespaces
         .routes()
-        .add_service(WorkerGrpc::server(leases, output))
+        .add_service(WorkerGrpc::server(leases, output, audit.clone()))
         .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
         .add_service(WorkerAdminGrpc::server(live))
         .add_service(status)

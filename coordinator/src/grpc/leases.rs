@@ -12,6 +12,7 @@ use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker};
 use dagmar_common::member::WorkerBounds;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::BootTime;
+use dagmar_coordinator_core::audit::AuditRecord;
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
 use dagmar_proto::v1;
@@ -22,6 +23,8 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
 use super::handlers::malformed_error;
+use crate::audit::Outbox;
+use crate::audit::calls::record_error;
 use crate::auth::caller::Caller;
 use crate::raft::handle::DriverHandle;
 use crate::raft::worker_transport::WorkerTransport;
@@ -120,11 +123,13 @@ pub type LeaseResponses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, St
 
 impl LeaseGrpc {
     /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
-    /// last message.
+    /// last message, and the audit log gets it in `record`.
     pub async fn lease(
         self: &Arc<Self>,
         caller: Caller,
         requests: Streaming<v1::LeaseRequest>,
+        audit: Outbox,
+        record: AuditRecord,
     ) -> LeaseResponses {
         let stream = StreamNo(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, messages) = mpsc::channel(OUTGOING_MAX);
@@ -133,7 +138,8 @@ impl LeaseGrpc {
             let this = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = this.read(stream, &caller, requests).await {
-                    tracing::warn!(?caller, "worker stream closed: {error}");
+                    tracing::warn!(worker = record.caller, "worker stream closed: {error}");
+                    record_error(&audit, record, &error).await;
                     // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
@@ -239,7 +245,8 @@ fn served_namespaces(bounds: &WorkerBounds, claimed: &NamespaceSet) -> Result<Na
     };
     let message = format!("this worker's token does not allow the namespace {excess}");
     let allowed = bounds.namespaces.to_field().join(" or ");
-    Err(Error::new(Code::Forbidden, message).with_help(format!("pass --namespace with {allowed}")))
+    Err(Error::new(Code::Forbidden, message)
+        .with_help(format!("the worker's --namespace must be {allowed}")))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use super::handlers::blocking;
 use crate::auth::caller::Caller;
 use crate::live_runs::{LiveRuns, check_reply};
 use crate::namespaces::NamespaceRegistry;
+use crate::raft::audit_scope::AuditScope;
 
 pub struct NamespaceGrpc {
     live: Arc<LiveRuns>,
@@ -69,6 +70,7 @@ impl NamespaceService for NamespaceGrpc {
         request: Request<v1::UpdateNamespaceRequest>,
     ) -> Result<Response<v1::UpdateNamespaceResponse>, Status> {
         let v1::UpdateNamespaceRequest { name, settings } = request.into_inner();
+        AuditScope::set_namespace(&Namespace::parse(&name).map_err(|error| to_status(&error))?);
         self.change(name, NamespaceChange::Update(parse_settings(settings)?)).await?;
         Ok(Response::new(v1::UpdateNamespaceResponse {}))
     }

@@ -7,6 +7,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_daemon::clock::minus_max_skew;
 use dagmar_proto::convert::{digest_bytes, timestamp, to_status, worker_id};
+use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
 use tokio::sync::mpsc;
@@ -16,9 +17,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{blocking, malformed_status};
 use super::leases::{LeaseGrpc, LeaseResponses};
+use crate::audit::Outbox;
+use crate::audit::calls::record_of;
 use crate::auth::caller::Caller;
 use crate::worker_logs::WorkerLogs;
 
+const LEASE: &str = "/dagmar.v1.WorkerService/Lease";
 /// One message of a worker: many outcomes, or part of a log segment.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Acknowledgements that wait for a worker.
@@ -27,14 +31,16 @@ const ACKNOWLEDGEMENTS_MAX: usize = 16;
 pub struct WorkerGrpc {
     leases: Arc<LeaseGrpc>,
     logs: Arc<WorkerLogs>,
+    audit: Outbox,
 }
 
 impl WorkerGrpc {
     pub fn server(
         leases: Arc<LeaseGrpc>,
         logs: Arc<WorkerLogs>,
+        audit: Outbox,
     ) -> WorkerServiceServer<WorkerGrpc> {
-        let workers = WorkerGrpc { leases, logs };
+        let workers = WorkerGrpc { leases, logs, audit };
         WorkerServiceServer::new(workers).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
@@ -51,7 +57,9 @@ impl WorkerService for WorkerGrpc {
         request: Request<Streaming<v1::LeaseRequest>>,
     ) -> Result<Response<LeaseResponses>, Status> {
         let caller = Caller::of(request.extensions());
-        Ok(Response::new(self.leases.lease(caller, request.into_inner()).await))
+        let record = record_of(MethodRule::find(LEASE), request.extensions());
+        let responses = self.leases.lease(caller, request.into_inner(), self.audit.clone(), record);
+        Ok(Response::new(responses.await))
     }
 
     async fn store_logs(

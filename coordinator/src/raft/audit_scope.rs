@@ -4,6 +4,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::audit::AuditRecord;
 use dagmar_coordinator_core::command::Command;
 
@@ -43,6 +44,13 @@ impl AuditScope {
     pub fn identify(caller: &str) {
         if let Some(scope) = AuditScope::current() {
             caller.clone_into(&mut scope.lock().record.caller);
+        }
+    }
+
+    /// Shows a call of a cluster-wide service to the admins of the one namespace that it concerns.
+    pub fn set_namespace(namespace: &Namespace) {
+        if let Some(scope) = AuditScope::current() {
+            scope.lock().record.namespace = Some(namespace.clone());
         }
     }
 

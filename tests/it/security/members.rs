@@ -75,7 +75,7 @@ fn actions_are_recorded_under_the_authenticated_name() {
 fn roles_and_revocations_apply_to_existing_credentials_and_survive_a_restart() {
     let mut cluster = Cluster::with(IDLE_PIPELINE);
     join(&cluster, "anna", "viewer --uses 5");
-    assert_refused(as_user(&cluster, "pool set db 1 --on anna"), "anna has the role viewer");
+    assert_refused(as_user(&cluster, "pool set db 1 --on anna"), "anna needs the role operator");
     succeed(&cluster, "member set anna operator");
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
@@ -83,6 +83,9 @@ fn roles_and_revocations_apply_to_existing_credentials_and_survive_a_restart() {
     succeed(&cluster, "token revoke anna");
     assert_refused(as_user(&cluster, "ls --on anna"), "you were removed");
     assert_refused(redeem(&cluster, "again"), "you were removed");
+    let denied = parse(&succeed(&cluster, "cluster audit --outcome denied -o json"));
+    assert!(denied.iter().any(|it| it["method"] == "Join"), "{denied:?}");
+    assert!(denied.iter().all(|it| it["caller"] == "anna"), "{denied:?}");
     succeed(&cluster, "member rm anna");
     succeed(&cluster, "token create viewer --name anna");
     assert_refused(as_user(&cluster, "ls --on anna"), "no longer knows your credentials");
@@ -113,6 +116,10 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
     assert!(!stdout(lead("token ls")).contains("shared"));
     assert_refused(lead("token create admin --name boss"), "admin in the whole cluster");
     stdout(lead("token create admin --name deputy --namespace ml"));
+    succeed(&cluster, "token revoke stranger");
+    succeed(&cluster, "token revoke deputy");
+    let revocations = parse(&stdout(lead("cluster audit --method Revoke -o json")));
+    assert_eq!(Vec::from_iter(revocations.iter().map(|it| &it["details"]["name"])), ["deputy"]);
     assert_refused(as_owner(&cluster, "member set lead viewer --namespace typo"), "does not exist");
 }
 
@@ -136,11 +143,17 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
     };
     let _liar = start("liar", "zone=b");
     wait_for_log("liar", "does not allow the label zone=b");
+    assert!(
+        !cluster.project.read("liar.log").contains("name=\"liar\""),
+        "it claims to have joined"
+    );
+    assert!(succeed(&cluster, "cluster audit --method Lease -o json").contains("zone=b"));
     let _workers = ["stolen", "honest"].map(|name| {
         let worker = start(name, "zone=a");
         wait_until("it has joined", || succeed(&cluster, "worker ls").find(name));
         worker
     });
+    wait_for_log("honest", "name=\"honest\"");
     succeed(&cluster, "token revoke --worker stolen");
     wait_for_log("stolen", "you were removed");
     start("fresh", "zone=a").wait();

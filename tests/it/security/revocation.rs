@@ -20,7 +20,8 @@ fn coordinators_cannot_be_revoked() {
 #[test]
 fn the_names_of_coordinators_and_workers_are_reserved() {
     let cluster = Cluster::with(IDLE_PIPELINE);
-    for name in ["coordinator", "Coordinator", "authority", &"c0ffee00".repeat(4)] {
+    let owner = dagmar_daemon::user::name();
+    for name in [owner, "coordinator", "Coordinator", "authority", &"c0ffee00".repeat(4)] {
         assert_refused(cluster.dagmar(&["token", "create", "viewer", "--name", name]), "reserved");
     }
 }

@@ -76,10 +76,10 @@ fn the_admin_of_a_namespace_pages_through_its_records_only() {
         (GrpcClient::new(&cluster.address), api_token(&cluster, "admin", "mia", "ml"));
     let mut service = AuditServiceClient::new(with_token(&grpc.connect(), &token));
     let mut page_token = String::new();
-    for pool in ["c", "a"] {
+    for name in ["mia", "c", "a"] {
         let request = v1::ListAuditRecordsRequest { page_size: 1, page_token, ..<_>::default() };
         let page = grpc.block_on(service.list_audit_records(request)).unwrap().into_inner();
-        assert_eq!(Vec::from_iter(page.records.iter().map(|it| &it.details["name"])), [pool]);
+        assert_eq!(Vec::from_iter(page.records.iter().map(|it| &it.details["name"])), [name]);
         page_token = page.next_page_token;
     }
     assert_eq!(page_token, "");

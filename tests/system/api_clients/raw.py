@@ -89,7 +89,7 @@ def main(address: str, certificate: str):
 
     denied = grpc.StatusCode.PERMISSION_DENIED
     said = refused(denied, lambda: server.call("dagmar.v1.AccessService/CreateToken", role=4))
-    assert "has the role submitter" in said, said
+    assert "needs the role admin" in said, said
     stranger = Server(grpc.secure_channel(address, grpc.ssl_channel_credentials(pem), name))
     stranger.pool = server.pool
     said = refused(denied, lambda: stranger.runs("ListRuns"))

@@ -234,6 +234,23 @@ impl MemberTable {
         Ok(())
     }
 
+    /// The namespace that an admin's change concerns, if it concerns nothing else.
+    pub fn namespace_of(&self, change: &MemberChange) -> Option<Namespace> {
+        let names: Vec<&Namespace> = match change {
+            MemberChange::Invite(Invitation { scope: NamespaceSet::Only(names), .. })
+            | MemberChange::SetRole { scope: NamespaceSet::Only(names), .. } => {
+                names.iter().collect()
+            }
+            MemberChange::Revoke { target, .. } | MemberChange::Remove { member: target, .. } => {
+                let holder = TokenId::parse(target).and_then(|id| self.holder(id));
+                let member = holder.or_else(|| self.find(target));
+                member.filter(|it| it.grants.cluster.is_none())?.grants.namespaces.keys().collect()
+            }
+            _ => return None,
+        };
+        (names.len() == 1).then(|| names[0].clone())
+    }
+
     /// The member that a join token admits this key as.
     pub fn check_redemption(
         &self,

@@ -108,6 +108,11 @@ impl MemberTable {
         self.tokens.get(&id).map(Arc::as_ref)
     }
 
+    /// The member of a token, even if either is revoked.
+    pub fn holder(&self, token: TokenId) -> Option<&MemberRow> {
+        self.member(self.token(token)?.member)
+    }
+
     pub fn members(&self) -> impl Iterator<Item = &MemberRow> {
         self.members.values().map(Arc::as_ref)
     }

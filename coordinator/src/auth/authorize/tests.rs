@@ -147,8 +147,12 @@ async fn a_new_token_works_before_the_follower_has_applied_it() {
     it.authorizer.members.catch_up().await.unwrap();
     let token = it.invite("grafana", Role::Viewer.default_scope());
     it.admit(with_token(LIST, &token)).await.unwrap();
-    it.assert_refuses(with_token(SUBMIT, &token), "grafana has the role viewer").await;
+    it.assert_refuses(with_token(SUBMIT, &token), "grafana needs the role submitter").await;
     it.assert_refuses(with_token("/metrics", &token), "viewer in the whole cluster").await;
+    let malformed = with_token(LIST, &token).header(NAMESPACE_HEADER, "..");
+    let mut malformed = malformed.body(HttpBody::empty()).unwrap();
+    assert!(it.authorizer.admit(&mut malformed).await.is_err());
+    assert_eq!(Caller::of(malformed.extensions()).submitter().name, "grafana");
     let forged = token.replace("viewer", "admin");
     it.assert_refuses(with_token("/metrics", &forged), "not a valid API token").await;
 }
