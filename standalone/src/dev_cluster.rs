@@ -241,7 +241,8 @@ impl DevCluster {
         // Steps in a development cluster may write and read whatever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
-        let child = self.spawn(name, &[&worker[..], &["--allow-any-input"]].concat())?;
+        let grants = ["--allow-any-input", "--allow-write=*:/", "--mix-namespaces"];
+        let child = self.spawn(name, &[&worker[..], &grants].concat())?;
         Ok((DevProcess { name: name.to_owned(), pid: child.id(), ..DevProcess::default() }, child))
     }
 

@@ -222,25 +222,29 @@ fn a_step_that_kills_its_supervisor_disturbs_no_other_namespace() {
 #[test]
 fn results_are_cached_within_a_namespace() {
     let teams = Teams::start(&[], &[]);
-    let command = "echo $DAGMAR_FENCE >$TMPDIR/fence; cat $TMPDIR/fence";
+    let command = "echo $(whoami) $(id -gn); echo $DAGMAR_FENCE >$TMPDIR/fence; cat $TMPDIR/fence";
     let [first, second, other] = ["ml/a", "ml/b", "etl/a"].map(|name| {
         teams.submit(name, json!({"command": command, "cache": true}));
         teams.finish(name)
     });
-    assert!(second.contains(&first) && !other.contains(&first), "{first} {second} {other}");
+    assert!(
+        first.starts_with("dagmar-ml dagmar-ml\n") && second.contains(&first),
+        "{first} {second}"
+    );
+    assert!(other.starts_with("dagmar-etl"), "{other}");
 }
 
 #[test]
-fn a_store_that_steps_could_read_is_refused() {
+fn a_store_that_steps_could_read_is_closed_or_else_refused() {
     let (mut teams, store) = (Teams::start(&[], &[]), TestProject::new());
     set_mode(&store.path(""), 0o755);
     Cluster::kill(&mut teams.0.coordinator);
     teams.0.settings.store = Some(format!("file://{}", store.path("").display()));
     teams.0.start_coordinator();
+    teams.shell("etl/closed", &format!("! ls {}", store.path("").display()));
+    set_mode(&store.path(""), 0o755);
     teams.submit("ml/open", json!({"command": "true"}));
     teams.await_text("why", "ml/open", "could read the files of other namespaces");
-    set_mode(&store.path(""), 0o750);
-    teams.shell("etl/closed", "true");
 }
 
 #[test]

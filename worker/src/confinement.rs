@@ -4,12 +4,12 @@
 //! setuid programs, directories that all users can write, abstract sockets, and the command lines
 //! in /proc. Children inherit it, so it costs a step nothing: its supervisor is confined already.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
-use std::{io, ptr, thread};
+use std::{io, thread};
 
 use landlock::{
     ABI, AccessFs, BitFlags, CompatLevel, Compatible, PathBeneath, Ruleset, RulesetAttr,
@@ -19,6 +19,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::thread::{UnshareFlags, set_no_new_privs, unshare_unsafe};
 use tracing::warn;
 
+/// The files of the host that can have an [`Overlay`].
+pub const ACCOUNT_FILES: [&str; 2] = ["/etc/passwd", "/etc/group"];
 /// Where programs expect to write, and the supervisor creates cgroups.
 const SHARED_DIRS: [&str; 4] = ["/tmp", "/var/tmp", "/dev", "/sys/fs/cgroup"];
 const PRIVATE_UMASK: Mode = Mode::RWXG.union(Mode::RWXO);
@@ -49,15 +51,30 @@ static CAN_HIDE_PROCESSES: LazyLock<bool> = LazyLock::new(|| {
 pub struct Confinement {
     /// None: everything that the user can write. Only then does Landlock allow mounts.
     writable: Option<Vec<PathBuf>>,
+    overlays: Vec<Overlay>,
+}
+
+/// A file that steps see in place of another, if the worker can give them mounts of their own.
+#[derive(Clone)]
+pub struct Overlay {
+    source: CString,
+    target: CString,
+}
+
+impl Overlay {
+    pub fn new(source: &Path, target: &str) -> io::Result<Overlay> {
+        let source = CString::new(source.as_os_str().as_encoded_bytes())?;
+        Ok(Overlay { source, target: CString::new(target)? })
+    }
 }
 
 impl Confinement {
     /// Allows writes below these paths, besides temporary files and devices.
-    pub fn new(mut writable: Vec<PathBuf>) -> Confinement {
+    pub fn new(mut writable: Vec<PathBuf>, overlays: Vec<Overlay>) -> Confinement {
         let is_limited = writable.iter().all(|path| path.parent().is_some());
         writable.extend(SHARED_DIRS.map(PathBuf::from));
         writable.push(std::env::temp_dir());
-        Confinement { writable: is_limited.then_some(writable) }
+        Confinement { writable: is_limited.then_some(writable), overlays }
     }
 
     /// Makes the command start confined, or not at all.
@@ -66,11 +83,15 @@ impl Confinement {
             self.ruleset().inspect_err(|error| warn!("cannot set up Landlock: {error}")).ok()
         });
         let (hides_processes, limits_writes) = (*CAN_HIDE_PROCESSES, self.writable.is_some());
+        let overlays = self.overlays.clone();
         let confine = move || {
             rustix::process::umask(PRIVATE_UMASK);
             set_no_new_privs(true)?;
             if hides_processes {
                 hide_processes()?;
+                for Overlay { source, target } in &overlays {
+                    mount(source, target, libc::MS_BIND, c"")?;
+                }
             }
             let Some(ruleset) = &ruleset else { return Ok(()) };
             let denied = io::ErrorKind::PermissionDenied;
@@ -110,10 +131,11 @@ fn hide_processes() -> io::Result<()> {
     mount(c"proc", c"/proc", flags, c"hidepid=invisible")
 }
 
-fn mount(kind: &CStr, target: &CStr, flags: libc::c_ulong, options: &CStr) -> io::Result<()> {
-    let (kind, target, options) = (kind.as_ptr(), target.as_ptr(), options.as_ptr().cast());
+/// `source` is a path, or the type of a virtual file system.
+fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong, options: &CStr) -> io::Result<()> {
+    let (source, target, options) = (source.as_ptr(), target.as_ptr(), options.as_ptr().cast());
     // SAFETY: all strings end with NUL, and outlive the call.
-    match unsafe { libc::mount(ptr::null(), target, kind, flags, options) } {
+    match unsafe { libc::mount(source, target, source, flags, options) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }

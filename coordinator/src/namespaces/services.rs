@@ -1,5 +1,7 @@
 //! Everything that a coordinator runs for one namespace.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -71,6 +73,17 @@ pub struct NamespaceServices {
     _launcher: Launcher,
 }
 
+/// Workers mount a store that is a directory, where steps could read the files of all namespaces.
+fn close_to_other_users(store_url: &str) -> std::io::Result<()> {
+    const OTHERS: u32 = 0o007;
+    let Some(directory) = store_url.strip_prefix("file://") else { return Ok(()) };
+    let mode = fs::metadata(directory)?.permissions().mode();
+    if mode & OTHERS == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(directory, Permissions::from_mode(mode & !OTHERS))
+}
+
 impl ClusterResources {
     pub(super) fn open(&self, namespace: &Namespace) -> Result<NamespaceServices, Error> {
         let ClusterResources { runtime, roster, output, backups, .. } = self;
@@ -81,6 +94,11 @@ impl ClusterResources {
             .store
             .clone()
             .map(|root| NamedStore { store: root.store.for_namespace(namespace), ..root });
+        if let Some(shared) = shared.as_ref().filter(|_| !namespace.is_default())
+            && let Err(error) = close_to_other_users(shared.store.url())
+        {
+            tracing::warn!("cannot close {} to other users: {error}", shared.store.url());
+        }
         let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
         let history = ClusterHistory::start(HistoryConfig {
             data_dir,

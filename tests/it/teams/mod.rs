@@ -3,6 +3,7 @@
 mod approvals;
 mod audit;
 mod canaries;
+mod dev_cluster;
 mod namespaces;
 mod quotas;
 

@@ -96,6 +96,9 @@ pub struct WorkerArguments {
     /// the user of the namespace ml (repeatable) [default: `nobody` if the worker runs as root]
     #[arg(long, value_name = "USER", value_parser = users::parse_task_user)]
     pub task_user: Vec<(Namespace, String)>,
+    /// Serve several namespaces even though their steps share a user. For `dagmar dev`
+    #[arg(long, hide = true)]
+    pub mix_namespaces: bool,
     /// User and group IDs for namespaces that have no --task-user
     #[arg(long, value_name = "FIRST-LAST", default_value = users::UIDS_DEFAULT)]
     #[arg(value_parser = users::parse_uids)]
@@ -200,7 +203,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
     StepRights::require();
     let users = TaskUsers::new(&arguments, &data_dir)?;
-    let namespaces = users.served_namespaces(&arguments.namespaces)?;
+    let namespaces = users.served_namespaces(&arguments.namespaces, arguments.mix_namespaces)?;
     let credentials =
         credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
     let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);

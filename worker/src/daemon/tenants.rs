@@ -102,12 +102,15 @@ impl Tenants {
         create_private_dir(&root.join(WORK_DIR))?;
         let mut user = self.users.of(id, &root)?;
         let environment = environment(id, &root, user.as_ref());
+        let mut overlays = Vec::new();
         if let Some(user) = &mut user {
             grant_access(user, id, &root).map_err(|error| Error::storage("open", &root, &error))?;
+            let accounts = self.users.accounts(id, user, &root);
+            overlays = accounts.map_err(|error| Error::storage("write to", &root, &error))?;
             user.environment.clone_from(&environment);
         }
         let writable = [granted(&arguments.allow_write, &namespace), vec![root.clone()]].concat();
-        let confinement = id.is_confined().then(|| Confinement::new(writable));
+        let confinement = id.is_confined().then(|| Confinement::new(writable, overlays));
         let rights = Arc::new(StepRights { user: user.map(Arc::new), confinement });
         let _entered = rights.enter();
 

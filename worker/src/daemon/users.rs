@@ -15,8 +15,10 @@ use rustix::fs::{Access, Mode};
 use rustix::process::{Gid, geteuid};
 
 use super::WorkerArguments;
+use crate::confinement::{ACCOUNT_FILES, Overlay};
 use crate::container;
-use crate::run_as::RunAs;
+use crate::run_as::{RunAs, set_mode};
+use crate::task::homes::HOMES_DIR;
 
 /// Above the ranges of subordinate IDs and of systemd's containers, and below 2^31.
 pub const UIDS_DEFAULT: &str = "1900000000-1999999999";
@@ -26,6 +28,8 @@ const HOST_CLAIMS_DIR: &str = "/var/lib/dagmar-uids";
 const OWN_CLAIMS_DIR: &str = "uids";
 /// In the directory of a tenant: its ID, which stays when the range changes or the claims are lost.
 const UID_FILE: &str = "uid";
+/// In the directory of a tenant: its versions of [`ACCOUNT_FILES`].
+const ACCOUNTS_DIR: &str = "accounts";
 /// The groups that own the devices of GPUs.
 const DEVICE_GROUPS: [&str; 2] = ["video", "render"];
 
@@ -87,10 +91,14 @@ impl TaskUsers {
     }
 
     /// The namespaces of a worker with these `--namespace` flags.
-    pub fn served_namespaces(&self, requested: &[Namespace]) -> Result<NamespaceSet, Error> {
+    pub fn served_namespaces(
+        &self,
+        requested: &[Namespace],
+        may_mix: bool,
+    ) -> Result<NamespaceSet, Error> {
         let wanted = NamespaceSet::named_or_all(requested.to_vec());
         match &wanted {
-            _ if self.can_separate() => Ok(wanted),
+            _ if may_mix || self.can_separate() => Ok(wanted),
             NamespaceSet::All => Ok(NamespaceSet::single(Namespace::DEFAULT)),
             NamespaceSet::Only(names) if names.len() == 1 => Ok(wanted),
             NamespaceSet::Only(_) => Err(cannot_separate()),
@@ -117,6 +125,30 @@ impl TaskUsers {
         Ok(Some(user))
     }
 
+    /// Copies of the host's account files with an entry for an allocated user, which programs such
+    /// as `whoami` and `ssh` need.
+    pub fn accounts(&self, id: &TenantId, user: &RunAs, root: &Path) -> io::Result<Vec<Overlay>> {
+        if self.named.contains_key(&id.namespace()) {
+            return Ok(Vec::new());
+        }
+        let (RunAs { name, uid, gid, .. }, home) = (user, root.join(HOMES_DIR));
+        let entries = [
+            ("passwd", format!("{name}:x:{uid}:{gid}::{}:/bin/sh", home.display())),
+            ("group", format!("{name}:x:{gid}:")),
+        ];
+        fs::create_dir_all(root.join(ACCOUNTS_DIR))?;
+        let mut overlays = Vec::new();
+        for (original, (file, entry)) in ACCOUNT_FILES.into_iter().zip(entries) {
+            let Ok(text) = fs::read_to_string(original) else { continue };
+            let (copy, text) = (root.join(ACCOUNTS_DIR).join(file), format!("{entry}\n{text}"));
+            // Adopted steps keep the version that they have mounted.
+            AtomicFile::write(&copy, text.as_bytes(), Durability::None)?;
+            set_mode(&copy, 0o644)?;
+            overlays.push(Overlay::new(&copy, original)?);
+        }
+        Ok(overlays)
+    }
+
     fn allocate(&self, namespace: &Namespace, root: &Path) -> Result<RunAs, Error> {
         let is_writable = |dir: &&Path| {
             create_private_dir(dir).is_ok() && rustix::fs::access(*dir, Access::WRITE_OK).is_ok()
@@ -124,7 +156,7 @@ impl TaskUsers {
         let own_claims = self.data_dir.join(OWN_CLAIMS_DIR);
         let claims = Some(Path::new(HOST_CLAIMS_DIR)).filter(is_writable).unwrap_or(&own_claims);
         create_private_dir(claims)?;
-        let accounts = ["/etc/passwd", "/etc/group"].into_iter().flat_map(ids_in).map(|(_, id)| id);
+        let accounts = ACCOUNT_FILES.into_iter().flat_map(ids_in).map(|(_, id)| id);
         let taken = accounts.chain(self.named.values().flat_map(|it| [it.uid, it.gid])).collect();
         let uid = claim(claims, root, &self.uids, &taken);
         let uid = uid.map_err(|error| Error::storage("write to", claims, &error))?;
@@ -223,7 +255,7 @@ mod tests {
     fn a_worker_without_a_task_user_serves_one_namespace() {
         let names = |text: &str| Vec::from_iter(text.split_whitespace().flat_map(Namespace::parse));
         for (requested, expected) in [("", Some("default")), ("ml", Some("ml")), ("ml etl", None)] {
-            let served = without_users().served_namespaces(&names(requested));
+            let served = without_users().served_namespaces(&names(requested), false);
             assert_eq!(served.ok().map(|it| it.to_field().join(" ")).as_deref(), expected);
         }
     }

@@ -30,6 +30,7 @@ use super::key::Trial;
 use super::lookup::{Miss, not_cacheable};
 use super::view::StepView;
 use super::{canonical, insert_output, log};
+use crate::confinement::ACCOUNT_FILES;
 use crate::run_as;
 use crate::stages::catalog_put::OutputWriter;
 use crate::stages::workspaces::{Workspaces, error_text};
@@ -115,7 +116,11 @@ impl Trial<'_> {
             self.observe_container(miss.and_then(|miss| miss.mounted.as_ref()))
         } else {
             let state = workspaces.blobs.parent().map(canonical);
-            let private = workspaces.private_dirs();
+            let mut private = workspaces.private_dirs();
+            if run_as::StepRights::current().is_separated() {
+                // The step sees other versions of them than this process.
+                private.extend(ACCOUNT_FILES.map(|file| canonical(Path::new(file))));
+            }
             // A fresh directory is nested, and has the inputs from outside the project around it.
             let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
             let fresh_directory =
