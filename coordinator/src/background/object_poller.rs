@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_coordinator_core::deployment::{ObjectId, ObjectPattern, ObjectWatch};
 use dagmar_coordinator_core::effect::Reply;
@@ -73,7 +73,13 @@ impl ObjectPoller {
         let Some(pattern) = ObjectPattern::of(settings)? else { return Ok(None) };
         let watch = ObjectWatch::starting_at(clock::wall());
         let recent = |object: ListedObject| Some(id_of(&object)).filter(|id| watch.is_new(*id));
-        let existing = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent)?;
+        let existing = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent);
+        let namespace = self.0.driver.namespace();
+        let existing = existing.map_err(|error| match error.code {
+            Code::Forbidden if !namespace.is_default() => error
+                .with_help(format!("a prefix for this namespace is written `{namespace}:PREFIX`")),
+            _ => error,
+        })?;
         Ok(Some(watch.with_existing(existing)))
     }
 

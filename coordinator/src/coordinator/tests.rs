@@ -383,7 +383,7 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
     let cluster = TestCoordinator::open(data_dir.path());
     cluster.submit_graph("live", waiting()).unwrap();
     let (worker, now, day) = (WorkerId(7), clock::wall(), Span::from_secs(86_400));
-    let directory = data_dir.path().join(format!("output/{:032x}", worker.0));
+    let directory = data_dir.path().join(format!("output/{:016x}", worker.short().0));
     std::fs::create_dir_all(&directory).unwrap();
     for (number, text, time) in [(1, "text", now.minus(day)), (2, "", now.plus(day))] {
         let path = log_segments::segment_path(&directory, number);

@@ -44,7 +44,8 @@ fn an_undelivered_alert_survives_the_archive_of_its_run_and_a_restart() {
     let project = TestProject::with(FAILS_UNLESS_FIXED);
     let mut cluster = cluster_with_config(project, "notifier.team = 'http://127.0.0.1:1'", &[]);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    assert_eq!(cluster.dagmar(&["rm", "r"]).code, Some(0));
+    // This waits until the run has left the state.
+    assert_eq!(cluster.dagmar(&["rm", "r", "--dry-run"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
     let server = RecordingServer::start();
     cluster.project.write("coordinator.toml", &format!("notifier.team = 'slack:{}'", server.url));

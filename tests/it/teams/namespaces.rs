@@ -176,6 +176,25 @@ fn a_notifier_exists_only_for_the_namespaces_that_it_is_granted_to() {
 }
 
 #[test]
+fn a_prefix_is_watched_only_by_the_namespaces_that_it_is_granted_to() {
+    let project = TestProject::new();
+    let [granted, _] = ["granted", "other"].map(|name| {
+        fs::create_dir(project.path(name)).unwrap();
+        let url = format!("file://{}/", project.path(name).display());
+        project.write(
+            &format!("{name}.yaml"),
+            &format!("on: {{objects: '{url}'}}\nsteps: {{a: {{type: stub}}}}"),
+        );
+        url
+    });
+    let config = format!("allow-input = ['ml:{granted}']\nallow-any-input = true");
+    let cluster = with_teams(cluster_with_config(project, &config, &[]));
+    ok(&cluster, "ml", "deploy granted.yaml");
+    ok(&cluster, "default", "deploy other.yaml");
+    assert_refused(&cluster, "ml", "deploy other.yaml", "ml:PREFIX");
+}
+
+#[test]
 fn removing_a_run_withdraws_its_undelivered_alerts() {
     let project =
         TestProject::with("notify: [{on: [success], to: down}]\nsteps: {a: {type: stub}}");
