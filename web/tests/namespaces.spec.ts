@@ -14,8 +14,6 @@ async function startTeams(project: Project) {
   const [server] = await project.cluster();
   for (const team of ["etl", "ml"]) {
     await project.dagmar("namespace", "create", team, "--runs", "4", "--cpus", "16");
-    const worker = ["--data", `.dagmar/${team}`, "--task-user", String(process.getuid?.())];
-    project.start("worker", "--join", server.origin, "--namespace", team, ...worker);
     project.write("pipeline.yaml", pipeline(team));
     await project.dagmar("run", "--namespace", team, "--run-id", "one", "--detach");
   }

@@ -71,6 +71,8 @@ export interface UnaryMethods {
     "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
     "ClusterService/TransferLeadership": { request: TransferLeadershipRequest; response: TransferLeadershipResponse };
     "ClusterService/RemoveCoordinator": { request: RemoveCoordinatorRequest; response: RemoveCoordinatorResponse };
+    "AuditService/ListAuditRecords": { request: ListAuditRecordsRequest; response: ListAuditRecordsResponse };
+    "AuditService/AppendAuditRecords": { request: AppendAuditRecordsRequest; response: AppendAuditRecordsResponse };
     "PeerService/Handshake": { request: HandshakeRequest; response: HandshakeResponse };
     "PeerService/AddLearner": { request: AddLearnerRequest; response: AddLearnerResponse };
     "PeerService/ReportFailure": { request: ReportFailureRequest; response: ReportFailureResponse };
@@ -106,6 +108,11 @@ export interface components {
         AllowedLabels: {
             labels?: components["schemas"]["Label"][];
         };
+        AppendAuditRecordsRequest: {
+            /** @description The records, in the format of a segment. */
+            segment?: string;
+        };
+        AppendAuditRecordsResponse: Record<string, never>;
         /** @description A user's decision on an approval step. */
         ApprovalDecision: {
             /** @description False if the step was rejected. */
@@ -263,6 +270,38 @@ export interface components {
         };
         /** @enum {string} */
         AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED";
+        /**
+         * @description How a call ended.
+         * @enum {string}
+         */
+        AuditOutcome: "AUDIT_OUTCOME_UNSPECIFIED" | "AUDIT_OUTCOME_SUCCEEDED" | "AUDIT_OUTCOME_DENIED" | "AUDIT_OUTCOME_FAILED";
+        /** @description One call, or the number of refusals that were not recorded one by one. Such a record has only the fields that all of its calls have in common. */
+        AuditRecord: {
+            /** @description Unique in the log. */
+            id?: string;
+            /**
+             * Format: date-time
+             * @description When the (first) call arrived.
+             */
+            time?: string;
+            /** @description The authenticated name; empty without one. */
+            caller?: string;
+            /** @description The IP address of the connection. */
+            address?: string;
+            /** @description Empty for calls that concern the whole cluster. */
+            namespace?: string;
+            /** @description Such as `CancelRun`. */
+            method?: string;
+            /** @description What the call was about, such as its `run_id`. Never parameters, comments or credentials. */
+            details?: {
+                [key: string]: string;
+            };
+            outcome?: components["schemas"]["AuditOutcome"];
+            /** @description Why the call did not succeed. */
+            reason?: string;
+            /** @description The number of calls. */
+            count?: number;
+        };
         /** @description The code that a browser has returned with, and the values that its sign-in started with. */
         AuthorizationCode: {
             code?: string;
@@ -1251,6 +1290,34 @@ export interface components {
             items?: components["schemas"]["AttentionItem"][];
             /** @description The number of items omitted from `items`. */
             omittedCount?: number;
+        };
+        /** @description Each field that is set narrows the list. */
+        ListAuditRecordsRequest: {
+            /**
+             * Format: date-time
+             * @description The earliest time.
+             */
+            startTime?: string;
+            /**
+             * Format: date-time
+             * @description The first time that is left out.
+             */
+            endTime?: string;
+            caller?: string;
+            namespace?: string;
+            method?: string;
+            outcome?: components["schemas"]["AuditOutcome"];
+            /** @description At most 1,000, which is the default. */
+            pageSize?: number;
+            /** @description The `next_page_token` of the previous page. */
+            pageToken?: string;
+        };
+        ListAuditRecordsResponse: {
+            records?: components["schemas"]["AuditRecord"][];
+            /** @description Empty on the last page. */
+            nextPageToken?: string;
+            /** @description The segments that are damaged, and whose records are therefore missing. */
+            warnings?: string[];
         };
         ListBackfillsRequest: {
             /** @description Empty for the backfills of all pipelines. */
@@ -2862,6 +2929,8 @@ export interface components {
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
 export type AllowedLabels = components['schemas']['AllowedLabels'];
+export type AppendAuditRecordsRequest = components['schemas']['AppendAuditRecordsRequest'];
+export type AppendAuditRecordsResponse = components['schemas']['AppendAuditRecordsResponse'];
 export type ApprovalDecision = components['schemas']['ApprovalDecision'];
 export type ApprovalPrompt = components['schemas']['ApprovalPrompt'];
 export type ApproveStepRequest = components['schemas']['ApproveStepRequest'];
@@ -2875,6 +2944,8 @@ export type AttemptRecord = components['schemas']['AttemptRecord'];
 export type AttemptStatus = components['schemas']['AttemptStatus'];
 export type AttentionItem = components['schemas']['AttentionItem'];
 export type AttentionKind = components['schemas']['AttentionKind'];
+export type AuditOutcome = components['schemas']['AuditOutcome'];
+export type AuditRecord = components['schemas']['AuditRecord'];
 export type AuthorizationCode = components['schemas']['AuthorizationCode'];
 export type Backfill = components['schemas']['Backfill'];
 export type BackfillFilter = components['schemas']['BackfillFilter'];
@@ -2991,6 +3062,8 @@ export type ListArtifactsRequest = components['schemas']['ListArtifactsRequest']
 export type ListArtifactsResponse = components['schemas']['ListArtifactsResponse'];
 export type ListAttentionItemsRequest = components['schemas']['ListAttentionItemsRequest'];
 export type ListAttentionItemsResponse = components['schemas']['ListAttentionItemsResponse'];
+export type ListAuditRecordsRequest = components['schemas']['ListAuditRecordsRequest'];
+export type ListAuditRecordsResponse = components['schemas']['ListAuditRecordsResponse'];
 export type ListBackfillsRequest = components['schemas']['ListBackfillsRequest'];
 export type ListBackfillsResponse = components['schemas']['ListBackfillsResponse'];
 export type ListFailuresRequest = components['schemas']['ListFailuresRequest'];

@@ -42,8 +42,8 @@ struct Key {
 
 impl Key {
     fn new(id: &str) -> Key {
-        let private =
-            EncodingKey::from_ec_der(&rcgen::KeyPair::generate().unwrap().serialize_der());
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let private = EncodingKey::from_ec_der(&pair.serialize_der());
         let mut public = Jwk::from_encoding_key(&private, Algorithm::ES256).unwrap();
         public.common.key_id = Some(id.to_owned());
         Key { private, public }

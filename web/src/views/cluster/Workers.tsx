@@ -8,7 +8,7 @@ import {
   Unplug,
 } from "lucide-preact";
 import { useAction } from "@/api/actions";
-import { type Loadable, useCan } from "@/api/queries";
+import { type Loadable, useCan, useNamespaces } from "@/api/queries";
 import type { ListWorkersResponse, WorkerSummary } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { EmptyState, Loaded, Message } from "@/components/Feedback";
@@ -57,6 +57,7 @@ export function Workers({ query }: { query: Loadable<ListWorkersResponse> }) {
 
 function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
   const hasLabels = workers.some(({ labels }) => labels);
+  const hasNamespaces = useNamespaces().length > 1;
   const canDrain = useCan("WorkerAdminService/DrainWorker");
   return (
     <Table label="Workers" stacked>
@@ -82,7 +83,7 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
           <tr key={worker.workerId} class={styles.worker}>
             <th scope="row">
               <div class="name truncate">{worker.name}</div>
-              {worker.namespaces && (
+              {hasNamespaces && worker.namespaces && (
                 <div class="muted small">only {worker.namespaces.join(", ")}</div>
               )}
             </th>
