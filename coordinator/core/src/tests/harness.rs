@@ -269,7 +269,9 @@ impl Harness {
     pub fn finish(&mut self, fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) {
         let outcome = outcome(fence, ending, outputs);
         self.running.remove(&fence);
-        self.apply(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome] }]);
+        let lease = self.state.leases.get(fence);
+        let worker = lease.map_or(WORKER, |lease| self.state.workers.get(lease.worker).id);
+        self.apply(vec![Command::Outcomes { worker, outcomes: vec![outcome] }]);
         self.settle();
     }
 
