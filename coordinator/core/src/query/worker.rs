@@ -127,12 +127,14 @@ impl State {
     }
 
     /// Whether a worker has a lease in the namespace. An expired one counts while its trial waits,
-    /// because its outcome is still accepted.
+    /// because its outcome is still accepted, even after a restore.
     pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
         // The worker's own list usually decides it.
         let live = self.leases_of(worker).filter_map(|fence| self.leases.get(fence));
         let mut leases = live.chain(self.leases.iter().map(|(_, lease)| lease));
-        leases.any(|it| it.worker == worker && self.runs.get(it.slot).namespace == *namespace)
+        let id = |worker| self.workers.get(worker).id.short();
+        leases
+            .any(|it| id(it.worker) == id(worker) && self.runs.get(it.slot).namespace == *namespace)
     }
 
     /// Live leases of `exclusive` and `idempotent: false` trials.

@@ -2,9 +2,9 @@
 
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, RunNo, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
+use dagmar_common::lease::{ExitReason, LogRange, Outcome, TrialStatus};
 use dagmar_common::limits::{CRASH_LIMIT, LOST_AFTER, LOST_AFTER_MIN, LOST_ATTEMPTS_MAX};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, RunStatus};
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, RunLogEntry, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 
 use super::builder::{graph, task};
@@ -119,15 +119,19 @@ fn an_outcome_is_recorded_once_and_duplicates_are_acknowledged() {
 }
 
 #[test]
-fn a_worker_cannot_report_the_outcome_of_another() {
-    let mut harness = Harness::new(1);
-    harness.submit(&graph(&[task("a")]), &[]);
-    let (fence, worker) = (harness.fence("a"), WorkerId(99));
-    harness.apply(vec![Command::Hello(hello(worker, 1, 1))]);
-    let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes { worker, outcomes }]);
-    assert_eq!(harness.acks, [(fence, false)]);
-    assert!(harness.state.lease(fence).is_some());
+fn an_outcome_cannot_name_the_output_of_another_trial() {
+    let mut harness = Harness::new(2);
+    harness.submit(&graph(&[task("a"), task("b")]), &[]);
+    let (a, b) = (harness.fence("a"), harness.fence("b"));
+    let log = Some(LogRange { fence: a, length: 9, ..LogRange::default() });
+    let outcomes = [a, b].map(|it| Outcome { log, ..outcome(it, TrialStatus::Succeeded, &[]) });
+    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: outcomes.into() }]);
+    let run = harness.state.runs().next().unwrap();
+    let logs = run.node_records().map(|entry| match entry {
+        RunLogEntry::Node(node) => node.attempts[0].log.map(|log| (log.worker, log.fence)),
+        _ => unreachable!("the run has only tasks"),
+    });
+    assert_eq!(Vec::from_iter(logs), [Some((WORKER.short(), a)), None]);
 }
 
 #[test]

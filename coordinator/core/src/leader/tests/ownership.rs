@@ -31,6 +31,8 @@ fn outcomes_from_before_a_restore_are_accepted() {
         (0..3).for_each(|_| harness.apply());
         harness.actions.clear();
     }
+    let worker = harness.state.worker_no(harness.state.scoped_worker_id(WORKER)).unwrap();
+    assert!(harness.state.has_lease_in(worker, &Default::default()), "it may upload its files");
     harness.send_message(3, outcomes(&[1]));
     harness.assert_actions("proposes Outcomes 1");
     harness.apply();
