@@ -114,13 +114,7 @@ impl State {
             match self.take_turn(&mut contenders[index], is_alone, round, out) {
                 TurnResult::Granted => {
                     self.scheduler.rebase_leads(contenders.iter().map(|it| it.namespace));
-                    let (namespace, nothing) = (contenders[index].namespace, Allocation::default());
-                    if round
-                        .shared
-                        .is_some_and(|it| self.exceeds_fair_share(namespace, nothing, it))
-                    {
-                        self.scheduler.account_mut(namespace).overclaiming_since = None;
-                    }
+                    self.restart_windows(&contenders[index], round);
                 }
                 TurnResult::Claimed => {}
                 TurnResult::Finished => {
@@ -132,6 +126,17 @@ impl State {
                 }
             }
             self.update_standing(&mut contenders[index], round);
+        }
+    }
+
+    /// A namespace that has got more than its fair share starts with the first window again, unless
+    /// an overdue step still needs a longer one.
+    fn restart_windows(&mut self, contender: &Contender<'_>, round: &Round<'_>) {
+        if let Some(capacity) = round.shared
+            && self.exceeds_fair_share(contender.namespace, Allocation::default(), capacity)
+            && self.oldest_reservation(contender.classes).is_none()
+        {
+            self.scheduler.account_mut(contender.namespace).overclaiming_since = None;
         }
     }
 

@@ -95,11 +95,12 @@ fn a_large_step_starts_although_all_namespaces_have_small_ones() {
     let mut harness = Harness::new(4);
     harness.apply(vec![Command::Hello(hello(WorkerId(8), 1, 4))]);
     for namespace in ["etl", "ml"] {
-        harness.submit_to(namespace, &many(60, |step| step));
+        harness.submit_to(namespace, &many(110, |step| step));
     }
     (0..8).for_each(|_| finish_oldest(&mut harness, 1));
     harness.submit_to("ml", &[task("large").cpus(4_000).priority(-1)]);
-    assert!((0..40).any(|_| {
+    // Draining a worker takes up to 40 seconds, and so needs one of the later windows.
+    assert!((0..90).any(|_| {
         finish_oldest(&mut harness, 5);
         harness.running_paths().contains(&"large")
     }));
