@@ -97,7 +97,6 @@ pub struct Arguments {
 }
 
 #[derive(Clone, Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "a process has one command")]
 pub enum Command {
     /// Create an example pipeline
     Init(init::InitArguments),

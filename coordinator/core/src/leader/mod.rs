@@ -36,6 +36,7 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
 
 /// An event from outside the leader; the time comes with every turn.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "handled within the turn, and never stored")]
 pub enum LeaderInput {
     StreamOpened {
         stream: StreamNo,
@@ -59,6 +60,7 @@ pub enum LeaderInput {
 
 /// Work for the member around the leader, done in this order.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "handled within the turn, and never stored")]
 pub enum LeaderOutput {
     Propose(Command),
     Send {
