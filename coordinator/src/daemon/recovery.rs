@@ -211,6 +211,7 @@ fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "created a new cluster at entry {}, with {runs}", restored.last_index)
         .and_then(|()| write!(out, "{lost}\n{paused}"))
+        .and_then(|()| writeln!(out, "if access was revoked since then, revoke it again"))
         .and_then(|()| {
             writeln!(out, "start this coordinator, then start the others with an empty --data")
         })

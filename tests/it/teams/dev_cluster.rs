@@ -1,7 +1,11 @@
 //! Namespaces on a development cluster, whose worker has no task user.
 
+use std::io::read_to_string;
+
+use crate::cluster::stalled_clients::{address_of, post};
 use crate::support::assertions::assert_success;
 use crate::support::dev_cluster::DevCluster;
+use crate::support::project::wait_until;
 
 #[test]
 fn a_development_cluster_runs_the_steps_of_every_namespace() {
@@ -11,4 +15,35 @@ fn a_development_cluster_runs_the_steps_of_every_namespace() {
     for namespace in ["ml", "default"] {
         assert_success(cluster.dagmar(&["run", "--namespace", namespace], &address));
     }
+}
+
+#[test]
+fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
+    let cluster = DevCluster::with("steps: {a: {type: approval}}");
+    let (first, _) = cluster.coordinator("coordinator-1");
+    cluster.wait_for_voters(&first);
+    let follower = address_of(&cluster, "follower");
+    let succeed = |line: &str| {
+        let output = cluster.dagmar(&Vec::from_iter(line.split(' ')), &follower);
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+        output.out.trim().to_owned()
+    };
+    succeed("namespace create ml");
+    succeed("run --run-id canary --detach");
+    let tokens = ["anna", "mia --namespace ml", "revoked"]
+        .map(|member| succeed(&format!("token create viewer -q --for {member}")));
+    succeed("token revoke revoked");
+    let who_sees_the_run = |address: &str| {
+        let list = |token: &str| read_to_string(post(address, token, "RunService/ListRuns", "{}"));
+        tokens.each_ref().map(|token| list(token).unwrap().contains("canary"))
+    };
+    assert_eq!(who_sees_the_run(&follower), [true, false, false]);
+
+    succeed("cluster backup file");
+    ["coordinator-1", "coordinator-2", "coordinator-3"].iter().for_each(|it| cluster.destroy(it));
+    let restore = ["coordinator", "restore", "file", "--data", "d/coordinator-1"];
+    assert_success(cluster.project.dagmar(&restore));
+    cluster.dev(&["start", "coordinator-1"]);
+    wait_until("it serves", || cluster.dagmar(&["ls"], &first).out.find("canary"));
+    assert_eq!(who_sees_the_run(&first), [true, false, false]);
 }
