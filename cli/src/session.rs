@@ -281,8 +281,9 @@ impl Stderr {
         self.was_written.store(true, Ordering::Relaxed);
         let clear = if self.has_bar.swap(false, Ordering::Relaxed) { CLEAR_LINE } else { "" };
         let text = suggestions::in_namespace(text, self.namespace.as_ref());
-        // A closed stderr must not stop a run.
-        let _ = writeln!(std::io::stderr(), "{clear}{text}");
+        // One write, so that other processes cannot split the line. A closed stderr must not stop a
+        // run.
+        let _ = std::io::stderr().write_all(format!("{clear}{text}\n").as_bytes());
     }
 
     /// Notices that also draw the progress of uploads, if the screen is a terminal.

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::sync::{Arc, Mutex};
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::Signal;
 
 use crate::support::project::{TestProject, signal, wait_until};
@@ -197,6 +198,22 @@ fn lines_have_the_times_at_which_they_were_written() {
         let time = logs.out.strip_suffix(end).unwrap_or_else(|| panic!("{}", logs.out));
         assert_eq!((time.len(), &time[..2], &time[10..11]), (24, "20", "T"), "{time}");
     }
+}
+
+#[test]
+fn progress_is_written_in_whole_lines() {
+    // This kind of socket keeps the boundaries of writes.
+    let (reader, writer) =
+        socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+    let project = TestProject::with("steps: {one: {command: 'true'}}");
+    let mut run = project.command(&["run"]).stderr(writer).spawn().expect("the program starts");
+    let (mut buffer, mut writes) = ([0; 4_096], Vec::new());
+    while let Ok(length @ 1..) = rustix::io::read(&reader, &mut buffer) {
+        writes.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
+    }
+    assert!(run.wait().expect("it is our child").success());
+    assert!(writes.concat().contains("one:1 SUCCEEDED"), "{writes:?}");
+    assert!(writes.iter().all(|write| write.ends_with('\n')), "{writes:?}");
 }
 
 #[test]

@@ -141,6 +141,8 @@ impl Terminal {
         command.args(["-ec", &script]).current_dir(self.project.path(""));
         command.env("PATH", format!("{}:{path}", self.home.path("bin").display()));
         command.env("HOME", self.home.path("")).env("COLUMNS", "120").env_remove("DAGMAR_LOG");
+        // With it, `print` writes a line in pieces, and the engine's progress can come between them.
+        command.env_remove("PYTHONUNBUFFERED");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         RunningCommand::start(command).wait_with_timeout(COMMAND_TIMEOUT)
     }
