@@ -526,7 +526,7 @@ impl<'a> ProgressDisplay<'a> {
         ProgressDisplay {
             session,
             run,
-            view: ProgressView::default(),
+            view: ProgressView::new(session.namespace_flag().cloned()),
             bars: Vec::new(),
             failed_items: FailedItems::default(),
             has_listed_failures: false,

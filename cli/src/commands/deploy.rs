@@ -58,7 +58,10 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     response.warnings.iter().for_each(|warning| session.notices().warn(warning));
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,
-        OutputFormat::Table => print_lines(render::deployment(&response, arguments.dry_run))?,
+        OutputFormat::Table => {
+            let lines = render::deployment(&response, arguments.dry_run);
+            print_lines(lines.iter().map(|line| session.suggesting(line)))?;
+        }
     }
     Ok(Exit::Success)
 }

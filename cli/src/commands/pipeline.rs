@@ -91,7 +91,8 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             let partitions = partitions.clone().unwrap_or_default();
             let found =
                 service.pipeline(v1::GetPipelineRequest { name: name.clone(), partitions })?;
-            (render::details_json(&found), render::details(&found, &session.out))
+            let lines = render::details(&found, &session.out);
+            (render::details_json(&found), lines.iter().map(|it| session.suggesting(it)).collect())
         }
         PipelineAction::Diff { name, left, right } => {
             let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {

@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anstyle::{AnsiColor, Style};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{RunProgress, StepProgress, select_steps};
 use dagmar_common::record::{NodeStatus, RunState, RunStatus, RunSummary, display};
@@ -22,6 +23,7 @@ use self::throughput::Throughput;
 use super::Screen;
 use super::map_items::is_below;
 use super::screen::{StatusMark, mark_of_node, mark_of_run};
+use super::suggestions::in_namespace;
 use super::text::{escaped, padded, step_name, truncate, truncate_middle, width};
 
 /// Screen lines not used for steps: the header, a pause, the totals, the cursor's line, and one
@@ -55,9 +57,15 @@ pub struct ProgressView {
     maps: HashMap<Arc<str>, Throughput>,
     /// The longest name so far. It never shrinks, so the columns stay put as rows come and go.
     name_width: usize,
+    /// For the commands that it suggests.
+    namespace: Option<Namespace>,
 }
 
 impl ProgressView {
+    pub fn new(namespace: Option<Namespace>) -> ProgressView {
+        ProgressView { namespace, ..ProgressView::default() }
+    }
+
     /// Renders the display, neither wider nor taller than the screen. An ended run has no header:
     /// [`end_line`] follows its steps.
     pub fn lines(
@@ -96,7 +104,7 @@ impl ProgressView {
         }
         let note = |text: String| {
             let mut line = Line::new(screen);
-            line.push(PLAIN, &text);
+            line.push(PLAIN, &in_namespace(&text, self.namespace.as_ref()));
             line.finish()
         };
         if summary.state() == RunState::Paused {
