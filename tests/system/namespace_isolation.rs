@@ -1,6 +1,7 @@
 //! Namespaces on one worker that runs as root, checked with canaries from inside steps.
 
 use std::fs;
+use std::path::Path;
 
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -11,7 +12,7 @@ use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::Cluster;
 use crate::support::isolation::{cluster, run, set_mode, start_worker};
 use crate::support::project::{CommandOutput, TestProject, wait_until};
-use crate::tools::require_root;
+use crate::tools::{require, require_root};
 
 const AS_NOBODY: [&str; 2] = ["--task-user", "65534"];
 /// Keeps a step running until the test lets it go.
@@ -217,6 +218,40 @@ fn a_step_that_kills_its_supervisor_disturbs_no_other_namespace() {
     teams.shell("etl/r", "if mkdir HOST/once 2>&-; then kill -9 $PPID $$; fi");
     teams.0.project.write("host/go", "");
     teams.finish("ml/r");
+}
+
+/// `tests/cgroup_v2` checks the same with version 2.
+#[test]
+fn the_cpu_weight_of_a_namespace_follows_its_requests_and_cannot_be_evaded() {
+    const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
+    require(Path::new(HIERARCHY).exists(), "cgroups of version 1");
+    let mut teams = Teams::start(&[], &[]);
+    let script = format!(
+        "own={HIERARCHY}$(grep -E ':cpu[,:]' /proc/self/cgroup | cut -d : -f 3); echo $own; {HOLD}
+        for it in $own/cpu.shares $own/../cgroup.procs; do ! (echo $$ >$it) || exit 1; done"
+    );
+    let cgroups = [("ml/r", 3), ("etl/r", 1)].map(|(name, cpus)| {
+        teams.submit(name, json!({"command": script, "resources": {"cpus": cpus}}));
+        teams.await_text("logs", name, "ready").replace("\nready\n", "")
+    });
+    let await_weights = |expected: [&str; 2]| {
+        let read = |cgroup| fs::read_to_string(format!("{cgroup}/cpu.shares")).expect("it exists");
+        wait_until("the weights", || (cgroups.each_ref().map(read) == expected).then_some(()));
+    };
+    await_weights(["3072\n", "1024\n"]);
+    fs::write(format!("{}/cpu.shares", cgroups[0]), "2").expect("root can");
+    teams.restart_worker();
+    await_weights(["3072\n", "1024\n"]);
+    teams.0.project.write("host/go", "");
+    teams.finish("ml/r");
+    await_weights(["1024\n", "1024\n"]);
+}
+
+#[test]
+fn the_operator_can_choose_the_user_of_a_namespace() {
+    let teams = Teams::start(&["--task-user", "ml:daemon"], &[]);
+    let users = ["ml/r", "etl/r"].map(|name| teams.shell(name, "whoami"));
+    assert_eq!(users, ["daemon\n", "dagmar-etl\n"]);
 }
 
 #[test]

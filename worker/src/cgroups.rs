@@ -1,8 +1,8 @@
 //! Prepares the cgroups in which the supervisor creates those of steps (decision 0080).
 //!
 //! Everything is below the cgroup that the worker was started in. In version 1, the hierarchies of
-//! `pids` and `memory` each get a `dagmar-steps-UID`. In version 2, a cgroup has either processes
-//! or children with controllers, so the layout is:
+//! `pids`, `memory` and `cpu` each get a `dagmar-steps-UID`. In version 2, a cgroup has either
+//! processes or children with controllers, so the layout is:
 //!
 //! ```text
 //! dagmar-worker/        this daemon
@@ -38,7 +38,11 @@ const PROCESSES: &str = "cgroup.procs";
 const SUBTREE_CONTROL: &str = "cgroup.subtree_control";
 
 #[derive(Clone, Debug)]
-pub struct Cgroups(CgroupParents);
+pub struct Cgroups {
+    parents: CgroupParents,
+    /// The cgroup with the CPU weight of the supervisor and all of its steps.
+    cpu: Option<PathBuf>,
+}
 
 impl Cgroups {
     /// The error says why this worker cannot use cgroups.
@@ -55,15 +59,51 @@ impl Cgroups {
             (_, _, Some(unified)) => set_up_unified(&unified, &steps, uid)?,
             _ => return Err(io::Error::other("no cgroup file system is mounted")),
         };
-        Ok(Cgroups(parents))
+        Ok(Cgroups { parents, cpu: None })
+    }
+
+    /// Makes the steps compete for CPU time as one group, however many threads they start. Call it
+    /// before [`admit_supervisor`](Self::admit_supervisor).
+    pub fn group_cpu_time(&mut self) -> io::Result<()> {
+        let steps = &self.parents.memory;
+        let (root, name) = steps.parent().zip(steps.file_name()).ok_or(io::ErrorKind::NotFound)?;
+        let cpu = match self.parents.version {
+            CgroupVersion::V1 => {
+                let own = OwnCgroups::read()?.find(Some("cpu"));
+                let cpu = own.ok_or_else(|| io::Error::other("it is not mounted"))?.join(name);
+                create(&cpu)?;
+                cpu
+            }
+            CgroupVersion::V2 => {
+                write(root, SUBTREE_CONTROL, "+cpu")?;
+                steps.clone()
+            }
+        };
+        self.cpu = Some(cpu);
+        Ok(())
+    }
+
+    pub fn has_cpu_weight(&self) -> bool {
+        self.cpu.is_some()
+    }
+
+    /// Entitles the group to this many CPUs when the host is busy. The task user cannot change it.
+    pub fn set_cpu_weight(&self, cpu_millis: u64) -> io::Result<()> {
+        let Some(cpu) = &self.cpu else { return Ok(()) };
+        // Both scales end at about 250 CPUs.
+        let (file, per_cpu, max) = match self.parents.version {
+            CgroupVersion::V1 => ("cpu.shares", 1_024, 1 << 18),
+            CgroupVersion::V2 => ("cpu.weight", 40, 10_000),
+        };
+        write(cpu, file, (cpu_millis * per_cpu / 1_000).min(max))
     }
 
     pub fn parents(&self) -> &CgroupParents {
-        &self.0
+        &self.parents
     }
 
     pub fn enforcement(&self) -> Enforcement {
-        match self.0.version {
+        match self.parents.version {
             CgroupVersion::V1 => Enforcement::CgroupV1,
             CgroupVersion::V2 => Enforcement::CgroupV2,
         }
@@ -72,9 +112,9 @@ impl Cgroups {
     /// In version 2, the task user can move processes only within its own subtree. That keeps this
     /// daemon out of the reach of steps, but the supervisor has to be there.
     pub fn admit_supervisor(&self, pid: u32) -> io::Result<()> {
-        match self.0.version {
-            CgroupVersion::V1 => Ok(()),
-            CgroupVersion::V2 => write(&self.0.memory.join(SUPERVISOR), PROCESSES, pid),
+        match self.parents.version {
+            CgroupVersion::V1 => self.cpu.iter().try_for_each(|cpu| write(cpu, PROCESSES, pid)),
+            CgroupVersion::V2 => write(&self.parents.memory.join(SUPERVISOR), PROCESSES, pid),
         }
     }
 }
@@ -133,7 +173,7 @@ pub fn release() -> ExitCode {
     // Children first. One fails if its step has just ended, so only the service's result counts.
     let mut result = Ok(());
     for cgroup in tree.iter().rev() {
-        result = write(cgroup, SUBTREE_CONTROL, "-memory -pids");
+        result = write(cgroup, SUBTREE_CONTROL, "-cpu -memory -pids");
     }
     if let Err(error) = result {
         eprintln!("dagmar: cannot release the worker's cgroup: {error}");

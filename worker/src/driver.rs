@@ -3,6 +3,7 @@
 //! Trials run in their [`Tenant`]. The driver has what tenants share: the agent, the logs, and the
 //! resources of the host.
 
+mod cpu_weight;
 mod tenant;
 
 use std::collections::{BTreeMap, HashMap};

@@ -69,7 +69,7 @@ impl ContainerProcess {
 }
 
 impl ContainerExit {
-    /// Tells the worker about the container, and returns its exit code.
+    /// Reports the container's image and usage to the worker, and returns its exit code.
     pub fn report(self) -> Result<u8, String> {
         report(code_identity::IMAGE, &self.image)?;
         // Without a sample the usage is unknown, and must not be mistaken for that of this process.

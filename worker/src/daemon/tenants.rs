@@ -116,6 +116,8 @@ impl Tenants {
 
         let secrets =
             HostSecrets { grants: arguments.secrets.clone(), namespace: namespace.clone() };
+        let (max_processes, min_free_bytes) = (arguments.max_processes, arguments.min_free_space);
+        let mut limits = StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes);
         let mut broker = None;
         if id.is_confined() {
             // Steps own its parent, and must not be able to keep the worker from starting.
@@ -123,16 +125,16 @@ impl Tenants {
             if let Some(user) = &rights.user {
                 secrets.check_files_are_private()?;
                 broker = Some(Broker::start(&root, user)?);
+                limits.group_cpu_time();
             }
         }
-        let (max_processes, min_free_bytes) = (arguments.max_processes, arguments.min_free_space);
         // A step that asks for no GPU sees none, so that no GPU is shared by accident.
         let default_visible = (!self.gpus.is_empty()).then(String::new);
         let config = ExecutorConfig {
             environment,
             secrets: secrets.variables(),
             homes: id.is_confined().then(|| Arc::new(RunHomes::open(root.join(HOMES_DIR)))),
-            limits: Some(StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes)),
+            limits: Some(limits),
             on_disconnect: keep_running(&root),
             gpus: GpuOffer { names: self.gpus.clone(), default_visible },
             ..ExecutorConfig::in_place(root.clone(), root.join(WORK_DIR))

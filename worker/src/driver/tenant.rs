@@ -17,6 +17,7 @@ use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, StopCause};
 use rustix::io::Errno;
 
 use super::DriverOutput;
+use super::cpu_weight::CpuWeight;
 use crate::container::Broker;
 use crate::eviction::Eviction;
 use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
@@ -76,6 +77,7 @@ pub(super) struct TenantState {
     requests: ExecutorRequests,
     /// Trials that wait until these pools of other tenants have freed their resources.
     deferred: Vec<(Vec<u64>, Admitted)>,
+    cpu_weight: Option<CpuWeight>,
     /// Why it cannot start trials.
     pub fault: Option<String>,
 }
@@ -118,6 +120,7 @@ impl Tenant {
             shared_python: config.shared_python.clone(),
         });
         let (inputs, requests, deferred, fault) = Default::default();
+        let cpu_weight = config.limits.as_ref().and_then(|it| CpuWeight::of(it.cgroups.as_ref()?));
         let state = TenantState {
             host,
             config,
@@ -128,6 +131,7 @@ impl Tenant {
             inputs,
             requests,
             deferred,
+            cpu_weight,
             fault,
         };
         Ok(Tenant { rights, state, _broker: broker })
@@ -176,7 +180,13 @@ impl TenantState {
         }
         let recover =
             |(fence, open)| recovered_lease(fence, id.clone(), open, adopted.get(&fence).copied());
-        leftovers.into_iter().map(recover).collect()
+        let leases: Vec<RecoveredLease> = leftovers.into_iter().map(recover).collect();
+        if let Some(weight) = &mut self.cpu_weight {
+            let running =
+                leases.iter().filter(|it| matches!(it.state, RecoveredState::Running { .. }));
+            running.for_each(|lease| weight.add(lease.fence, lease.cpu_millis));
+        }
+        leases
     }
 
     pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
@@ -226,8 +236,23 @@ impl TenantState {
         for assignment in next.collect::<Vec<_>>() {
             self.begin_in_resident(assignment)?;
         }
+        self.update_cpu_weight();
         inputs.append(&mut self.inputs);
         Ok(())
+    }
+
+    fn update_cpu_weight(&mut self) {
+        let Some(weight) = &mut self.cpu_weight else { return };
+        for input in &self.inputs {
+            if let AgentInput::ProcessStarted { fence, .. } = *input
+                && let Some(task) = self.runner.running_task(fence)
+            {
+                weight.add(fence, task.resources.cpu_millis);
+            } else if let Some(fence) = ended_trial(input) {
+                weight.remove(fence);
+            }
+        }
+        weight.apply();
     }
 
     /// Decides which process serves a trial. None if it waits for a resident one.

@@ -1,5 +1,6 @@
 //! The limits to which a worker of a cluster holds its steps, and the messages for exceeding them.
 
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 
 use dagmar_common::graph::{MEMORY, Task, amount_of};
@@ -30,6 +31,17 @@ impl StepLimits {
         });
         let max_processes = Some(max_processes).filter(|limit| *limit > 0);
         StepLimits { cgroups, max_processes, min_free_bytes }
+    }
+
+    /// Keeps the steps from taking the CPU time that those of other namespaces have requested.
+    pub fn group_cpu_time(&mut self) {
+        let cgroups =
+            self.cgroups.as_mut().ok_or_else(|| io::Error::other("cgroups are not in use"));
+        if let Err(error) = cgroups.and_then(Cgroups::group_cpu_time) {
+            warn!(
+                "steps can take CPU time from other namespaces without the `cpu` controller: {error}"
+            );
+        }
     }
 
     pub fn enforcement(&self) -> Enforcement {
