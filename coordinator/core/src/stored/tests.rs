@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use bincode::error::DecodeError;
-use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
 use dagmar_common::graph::{
     AlertEvent, AlertRule, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
@@ -439,7 +438,6 @@ fn a_batch_with_all_commands_matches_the_golden_file() {
 /// A harness with runs in every phase. It does not depend on the constants of this build.
 fn busy_harness() -> Harness {
     let mut harness = Harness::empty();
-    harness.recording = Some(Vec::new());
     let leader = Command::LeaderUp(Box::new(Ruleset::baseline()));
     harness.apply(vec![leader, Command::Hello(hello(WORKER, 1, 3))]);
     let items = map("m", "xs", &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")]);
@@ -492,38 +490,6 @@ fn a_snapshot_matches_the_golden_file() {
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(restored.run(RunNo(1)).map(|run| run.counts().succeeded), Some(5));
-}
-
-/// The entries that drain the busy harness, each with the hash of the state after it.
-fn record_log() -> Vec<u8> {
-    let mut harness = busy_harness();
-    let mut served = BTreeSet::new();
-    while let Some((&fence, start)) = harness.running.first_key_value() {
-        served.insert(start.name.namespace.clone());
-        harness.time += Span::from_secs(10).0;
-        harness.finish(fence, TrialStatus::Succeeded, &[]);
-    }
-    assert_eq!(served.len(), 3);
-    let mut recording = Vec::new();
-    encoding::encode_into(&harness.recording.unwrap(), &mut recording);
-    recording
-}
-
-#[test]
-fn replaying_the_golden_log_of_level_1_gives_the_recorded_states() {
-    let recording: Vec<(Vec<u8>, Digest)> =
-        encoding::decode(&dagmar_golden::recorded("log-level-1.bin", record_log)).unwrap();
-    assert!(recording.len() > 10);
-    let mut state = State::new();
-    for (index, (entry, expected)) in (1..).map(LogIndex).zip(recording) {
-        let batch = decode_batch(&entry).unwrap();
-        state.apply(LogPosition { index, term: batch.term }, batch, &mut Default::default());
-        assert!(
-            state.freeze().write(&mut |_| Ok(())).unwrap() == expected,
-            "entry {index} gives another state than it gave at level 1, so a resumed run could \
-             repeat finished steps. Keep the old behavior for this level, and add a new one"
-        );
-    }
 }
 
 #[test]

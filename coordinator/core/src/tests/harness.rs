@@ -21,6 +21,7 @@ use dagmar_common::scope::Scope;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 
+use super::golden_logs::Recorder;
 use crate::command::{
     Command, CommandBatch, HistoryLookup, LogPosition, NodeDecision, Payload, RetryStep, SubmitRun,
     WorkerHello,
@@ -54,8 +55,7 @@ pub struct Harness {
     /// The sections that the leader compiles, by their source value.
     pub sections: BTreeMap<String, Graph>,
     pub acks: Vec<(Fence, bool)>,
-    /// If set, collects each entry with the hash of the state after it.
-    pub recording: Option<Vec<(Vec<u8>, Digest)>>,
+    recorder: Option<Recorder>,
     requests: u128,
     incarnation: u64,
     graphs: BTreeMap<RunNo, Graph>,
@@ -85,7 +85,7 @@ impl Harness {
             decision_requests: Vec::new(),
             sections: BTreeMap::new(),
             acks: Vec::new(),
-            recording: None,
+            recorder: Recorder::if_requested(),
             requests: 0,
             incarnation: 1,
             graphs: BTreeMap::new(),
@@ -104,8 +104,8 @@ impl Harness {
         let position = LogPosition { index, term };
         self.state.apply(position, decoded.clone(), &mut self.applied);
         self.apply_to_replica(position, decoded);
-        if let Some(recording) = &mut self.recording {
-            recording.push((bytes, self.state.freeze().write(&mut |_| Ok(())).unwrap()));
+        if let Some(recorder) = &mut self.recorder {
+            recorder.push(bytes);
         }
         if let Err(violation) = self.state.check() {
             panic!("after entry {index}: {violation}");

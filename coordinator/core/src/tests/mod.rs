@@ -12,6 +12,7 @@ mod deployments;
 mod exclusive;
 mod fair_share;
 mod generated;
+mod golden_logs;
 mod graph_changes;
 pub mod harness;
 mod joins;
