@@ -1,6 +1,6 @@
 //! Steps that reuse the result of an earlier generation, and so end without a trial.
 
-use dagmar_common::graph::NodeKind;
+use dagmar_common::graph::{EdgeKind, NodeKind, Section};
 use dagmar_common::json_list;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::record::{NodeRecord, NodeStatus};
@@ -41,6 +41,10 @@ impl RunTurn<'_> {
         else {
             return false;
         };
+        // A range says that all steps have succeeded, but not that the items have.
+        if may_fail_without_failed_step(self.run.graph.graph.section(row.body)) {
+            return false;
+        }
         let count = (repeated.first_index + repeated.count - next).min(remaining);
         let (section, steps) = (row.body, self.run.graph.step_counts[row.body.0 as usize]);
         let (mut cursor, list) = (row.cursor, row.items.clone());
@@ -102,4 +106,15 @@ impl RunTurn<'_> {
         }
         self.end_node(row, record.status, EndReason::Reused, NONE);
     }
+}
+
+fn may_fail_without_failed_step(section: &Section) -> bool {
+    let is_fail = |node| section.kind(node) == NodeKind::Fail;
+    section.nodes().any(|node| {
+        (is_fail(node) && section.is_head(node))
+            || section
+                .edges(node)
+                .iter()
+                .any(|(kind, to)| kind != EdgeKind::OnFailure && is_fail(to))
+    })
 }

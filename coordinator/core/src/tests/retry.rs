@@ -400,6 +400,31 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
     }
 }
 
+#[test]
+fn reused_items_that_lead_to_fail_still_fail() {
+    let graph = graph(&[map("m", "xs", &[task("s").next("fail")]), task("other")]);
+    let parameters = [("xs", "[1, 2, 3]")];
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph, &parameters);
+    harness.settle();
+    let outcomes = std::mem::take(&mut harness.running).into_iter().map(|(fence, start)| {
+        let status = match &*start.name.path {
+            "other" => TrialStatus::Failed(ExitReason::Code(1)),
+            _ => TrialStatus::Succeeded,
+        };
+        outcome(fence, status, &[])
+    });
+    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: outcomes.collect() }]);
+    harness.settle();
+
+    let mut next = retried_with(&harness, &graph, &parameters, RetrySelection::Failed)
+        .expect("a step has failed");
+    let running: Vec<_> = next.running.keys().copied().collect();
+    assert_eq!(running.len(), 1, "the items do not run again");
+    next.finish(running[0], TrialStatus::Succeeded, &[]);
+    assert_eq!(next.ended[&run], RunStatus::Failed);
+}
+
 /// Identically ended items are reused as a range, with unchanged records. Others run again.
 #[test]
 fn a_retry_reuses_many_items_at_once() {
