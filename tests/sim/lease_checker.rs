@@ -31,6 +31,8 @@ pub struct LeaseChecker {
     recorded: BTreeMap<Attempt, Outcome>,
     succeeded: BTreeSet<(RunNo, Arc<str>)>,
     acknowledged: BTreeSet<Fence>,
+    /// Expired leases that their worker could not get back, for example because of a quota.
+    killed: BTreeSet<Fence>,
     at_most_once_starts: BTreeMap<Attempt, Fence>,
     /// The latest fence of each attempt that only an outcome can end.
     latest_fences: BTreeMap<Attempt, Fence>,
@@ -131,6 +133,10 @@ impl LeaseChecker {
         }
     }
 
+    pub fn is_killed(&self, fence: Fence) -> bool {
+        self.killed.contains(&fence)
+    }
+
     pub fn on_applied(&mut self, entry: &Entry<'_>) {
         let mut verdicts: BTreeMap<Fence, bool> = BTreeMap::new();
         for effect in entry.effects {
@@ -142,6 +148,9 @@ impl LeaseChecker {
                 Effect::Refused { fence, .. } => {
                     verdicts.insert(*fence, false);
                     self.acknowledged.insert(*fence);
+                }
+                Effect::Kill { fence, .. } => {
+                    self.killed.insert(*fence);
                 }
                 Effect::Event(RunEvent::Node { run, status: NodeStatus::Cancelled, .. }) => {
                     self.cancelled.insert(*run);

@@ -188,8 +188,8 @@ impl SimEnvironment {
     }
 
     /// Asserts that a worker may stop this trial. Its own live and uncancelled leases must keep
-    /// running. So must trials that wait under this fence: the worker may get them back, or be the
-    /// first to report.
+    /// running. So must trials that wait under this fence, until a committed entry refuses to give
+    /// them back: the worker may be the first to report.
     pub fn check_stop(
         &self,
         worker: WorkerId,
@@ -200,7 +200,7 @@ impl SimEnvironment {
         let state = &self.replication_checker.state;
         let Some(number) = state.worker_no(worker) else { return };
         assert!(
-            !state.can_reacquire(number, fence),
+            !state.can_reacquire(number, fence) || self.lease_checker.is_killed(fence),
             "fence {fence} waits and is stopped: {reason:?}"
         );
         let is_newest = state.worker(number).is_some_and(|view| view.incarnation == incarnation);
