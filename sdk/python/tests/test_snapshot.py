@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -18,7 +19,8 @@ def call(function: str, after: str) -> dict[str, Any]:
 
 
 def without_notes(log: str) -> str:
-    return "".join(line for line in log.splitlines(keepends=True) if NOTE not in line)
+    # A note goes to stderr, so it can arrive in the middle of a line of stdout.
+    return re.sub(rf"dagmar: \S+ {NOTE}\n", "", log)
 
 
 @pytest.mark.parametrize("warm", [False, True], ids=["cold", "warm"])

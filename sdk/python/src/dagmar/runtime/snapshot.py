@@ -166,9 +166,11 @@ def _submitted_code(loader: SourceFileLoader, path: str) -> CodeType | None:
 def _mention(path: str, consequence: str) -> None:
     if path not in _MENTIONED:
         _MENTIONED.add(path)
+        # One write, so that the step's own output cannot come before the newline.
         print(
             f"dagmar: {path.removeprefix(_project)} has changed since the run was submitted;"
-            f" this step {consequence}",
+            f" this step {consequence}\n",
+            end="",
             file=sys.stderr,
         )
 
