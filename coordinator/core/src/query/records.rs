@@ -52,7 +52,7 @@ struct FrameCursor {
     section: SectionNo,
     next: u32,
     indices: Arc<[u32]>,
-    /// Views of the enfinalizer composites, outermost first.
+    /// Views of the enclosing composites, outermost first.
     enclosing: Arc<[ValueView]>,
     input_tracker: InputTracker,
 }
@@ -75,7 +75,7 @@ struct CompositeCursor {
     range: Option<(FrameLocation, u32)>,
     /// Open frames by item.
     open: BTreeMap<u32, u32>,
-    /// Views of the enfinalizer composites, outermost first.
+    /// Views of the enclosing composites, outermost first.
     enclosing: Arc<[ValueView]>,
 }
 

@@ -1,5 +1,5 @@
 //! The values that a node sees, by precedence: outputs of its ancestors, the values of its frame,
-//! and the views of the enfinalizer composites.
+//! and the views of the enclosing composites.
 
 use std::sync::Arc;
 

@@ -160,7 +160,7 @@ impl RunTurn<'_> {
         });
     }
 
-    /// Changes the counts of the run and of every enfinalizer composite, starting with `group`.
+    /// Changes the counts of the run and of every enclosing composite, starting with `group`.
     pub fn update_counts(&mut self, mut group: u32, change: impl Fn(&mut NodeCounts)) {
         change(&mut self.run.counts);
         while group != NONE {

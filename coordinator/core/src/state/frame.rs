@@ -27,7 +27,7 @@ pub(crate) struct FrameRow {
     pub flags: FrameFlags,
     /// Values written by its succeeded nodes, by rank.
     pub result: ValueView,
-    /// The number of the frame in each enfinalizer composite, outermost first.
+    /// The number of the frame in each enclosing composite, outermost first.
     pub indices: Arc<[u32]>,
 }
 

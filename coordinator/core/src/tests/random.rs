@@ -425,8 +425,10 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 .map(|(f, start)| (*f, start.name.path.to_string()))
                 .collect();
             for (fence, path) in &running {
-                // Only `when: always()` runs after a cancel.
-                let is_finalizer = path.contains("always()");
+                // Only `when: always()` runs after a cancel. Of nested finalizers, the outermost
+                // decides.
+                let is_finalizer =
+                    path.split('.').find(|it| it.ends_with("()")) == Some("always()");
                 assert!(is_finalizer || is_first, "seed {seed}: {path} started after the cancel");
                 assert!(is_finalizer != harness.cancels.contains(fence), "seed {seed}: {path}");
                 match rng.below(3) {
