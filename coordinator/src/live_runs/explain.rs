@@ -308,6 +308,11 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Backoff { until, attempt } => {
             format!("attempt {attempt} starts in {}", format_seconds_between(until, now))
         }
+        WaitReason::LostProcess { until, attempt } => format!(
+            "attempt {attempt} starts in {}: the step is exclusive, and its lost process may still \
+             be running",
+            format_seconds_between(until, now)
+        ),
         WaitReason::StagingFailed { worker, reason } => {
             format!("could not start on worker {worker}: {}", escape_invisible(&reason))
         }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, wait_until};
-use crate::support::workers::{without_workers, worker_entry};
+use crate::support::workers::{ready_worker, without_workers, worker_entry};
 
 #[test]
 fn less_than_a_minute_is_refused() {
@@ -34,4 +34,23 @@ fn a_worker_has_its_own_setting_or_that_of_its_coordinator() {
     command.args(["--lost-after", "2m"]);
     cluster.coordinator = Some(RunningCommand::start(command));
     wait_for_settings(&cluster, [120, 60]);
+}
+
+#[test]
+fn the_retry_of_an_exclusive_step_waits_for_the_process_on_a_removed_worker() {
+    let cluster = without_workers(
+        "steps:\n  pay: {command: 'echo started; sleep 60', exclusive: true, idempotent: false}\n",
+    );
+    let _first = ready_worker(&cluster, "first");
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    wait_until("the step has started", || {
+        cluster.dagmar(&["logs", "r/pay"]).out.contains("started").then_some(())
+    });
+    let _second = ready_worker(&cluster, "second");
+    assert_eq!(cluster.dagmar(&["worker", "remove", "first"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(1));
+    let retry = cluster.dagmar(&["retry", "r", "--detach"]);
+    assert_eq!(retry.code, Some(0), "{retry:?}");
+    let why = cluster.dagmar(&["why", "r"]);
+    assert!(why.out.contains("its lost process may still be running"), "{why:?}");
 }

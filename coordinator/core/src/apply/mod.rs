@@ -51,6 +51,7 @@ impl State {
         let (ttl, kept) = (self.ruleset.request_dedup_ttl, self.ruleset.request_dedup_count);
         self.requests.values_mut().for_each(|requests| requests.expire(entry.now, ttl, kept));
         self.staging.values_mut().for_each(|staging| staging.expire(entry.now, ttl));
+        self.lost_processes.expire(entry.now);
         self.runs.drop_archived();
         // 3. Apply the commands in order.
         let mut units = 0;
@@ -179,6 +180,7 @@ impl State {
             slot,
             timers: &mut self.timers,
             leases: &mut self.leases,
+            lost_processes: &self.lost_processes,
             ready_sequence: &mut self.ready_sequence,
             touched: &mut self.touched,
             out,

@@ -122,7 +122,10 @@ impl State {
         if let Some(row) = self.leases.get_mut(fence) {
             row.is_live = false;
         }
-        if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry {
+        if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry
+            && self.scheduler.classes[lease.class as usize].guarantees.exclusive
+        {
+            self.lost_processes.insert(self.runs.get(lease.slot), lease.node, entry.now + wait);
             self.scheduler.keep_slot_until(lease.class, entry.now + wait);
         }
         self.prepare_isolation(entry, &lease, expiry);

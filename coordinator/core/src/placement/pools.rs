@@ -81,9 +81,7 @@ impl Scheduler {
 
     /// Keeps the slot of a lost exclusive trial until its process has certainly stopped.
     pub fn keep_slot_until(&mut self, class: u32, until: LogTime) {
-        if self.classes[class as usize].guarantees.exclusive
-            && let Some(usage) = self.usage_of(class)
-        {
+        if let Some(usage) = self.usage_of(class) {
             usage.lost_until.push(until);
         }
     }

@@ -84,6 +84,11 @@ pub enum WaitReason {
         until: LogTime,
         attempt: u32,
     },
+    /// The step is exclusive, and an earlier process of it may still run.
+    LostProcess {
+        until: LogTime,
+        attempt: u32,
+    },
     /// Follows the reason for which the step waits now.
     StagingFailed {
         worker: Arc<str>,
@@ -332,7 +337,12 @@ fn add_node_reasons(
         }
         NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
             let until = state.timers.rows.get(node.link).deadline;
-            reasons.push(WaitReason::Backoff { until, attempt });
+            reasons.push(match state.lost_processes.deadline(run, row) {
+                Some(deadline) if deadline >= until => {
+                    WaitReason::LostProcess { until: deadline, attempt }
+                }
+                _ => WaitReason::Backoff { until, attempt },
+            });
         }
         NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),

@@ -6,6 +6,7 @@ use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::ValueView;
+use dagmar_common::time::Span;
 
 use crate::rules::RunTurn;
 use crate::state::frame::FrameFlags;
@@ -184,8 +185,12 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Queues the node for a worker, behind all nodes that became ready earlier.
+    /// Queues the node for a worker, behind all nodes that became ready earlier. If an exclusive
+    /// process of the step may still run, the node first waits until that has stopped.
     pub fn make_ready(&mut self, row: u32) {
+        if let Some(deadline) = self.lost_processes.deadline(self.run, row) {
+            return self.back_off(row, Span(deadline.0 - self.entry.now.0));
+        }
         let Some(task) = self.run.task_of(row) else {
             unreachable!("only a task waits for a worker")
         };

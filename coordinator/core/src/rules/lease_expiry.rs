@@ -128,11 +128,6 @@ impl RunTurn<'_> {
                 AfterExpiry::Backoff(self.ruleset.spawn_retry_delay)
             }
             LeaseExpiry::NotStaged(reason) => self.on_staging_failed(lease, reason),
-            LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. })
-                if guarantees.exclusive =>
-            {
-                AfterExpiry::Backoff(wait)
-            }
             _ => AfterExpiry::Ready,
         }
     }

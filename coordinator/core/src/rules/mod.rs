@@ -24,6 +24,7 @@ pub(crate) use failure_causes::failure_causes;
 use crate::effect::{ApplyOutput, Effect, RunEvent};
 use crate::ruleset::Ruleset;
 use crate::state::lease::Leases;
+use crate::state::lost_process::LostProcesses;
 use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::{AgendaItem, RunRow};
 use crate::state::timer::Timers;
@@ -43,6 +44,7 @@ pub(crate) struct RunTurn<'a> {
     pub slot: u32,
     pub timers: &'a mut Timers,
     pub leases: &'a mut Leases,
+    pub lost_processes: &'a LostProcesses,
     pub ready_sequence: &'a mut u64,
     pub touched: &'a mut Vec<u32>,
     pub out: &'a mut ApplyOutput,

@@ -9,6 +9,7 @@ pub(crate) mod frame;
 pub(crate) mod graph;
 pub(crate) mod imported;
 pub(crate) mod lease;
+pub(crate) mod lost_process;
 pub(crate) mod node;
 pub(crate) mod per_namespace;
 pub(crate) mod request;
@@ -29,6 +30,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
 use graph::SharedGraph;
 use lease::Leases;
+use lost_process::LostProcesses;
 use per_namespace::PerNamespace;
 use request::Requests;
 use run::RunRow;
@@ -64,6 +66,7 @@ pub struct State {
     pub(crate) runs: RunTable,
     pub(crate) workers: Workers,
     pub(crate) leases: Leases,
+    pub(crate) lost_processes: LostProcesses,
     pub(crate) timers: Timers,
     pub(crate) requests: PerNamespace<Requests>,
     pub(crate) staging: PerNamespace<Staging>,
@@ -123,6 +126,7 @@ impl State {
             runs: RunTable::default(),
             workers: Workers::default(),
             leases: Leases::default(),
+            lost_processes: LostProcesses::default(),
             timers: Timers::new(),
             requests: PerNamespace::default(),
             staging: PerNamespace::default(),

@@ -31,6 +31,7 @@ use crate::state::composite::{
 use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
+use crate::state::lost_process::{LostProcesses, StepKey};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
 use crate::state::per_namespace::PerNamespace;
 use crate::state::request::{CompletedRequest, Requests};
@@ -334,6 +335,8 @@ fields!(Claim { class, worker });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools { sizes, usage, are_external });
 fields!(PoolUsage { leases, lost_until, was_resized });
+fields!(LostProcesses { deadlines });
+fields!(StepKey { namespace, run, path });
 fields!(PoolId { name, is_mutex });
 
 impl<T: Pack + Default> Pack for PerNamespace<T> {

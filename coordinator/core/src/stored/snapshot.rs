@@ -42,6 +42,7 @@ impl State {
             runs,
             workers: self.workers.clone(),
             leases: self.leases.freeze(),
+            lost_processes: self.lost_processes.clone(),
             timers: self.timers.freeze(),
             requests: self.requests.freeze(Requests::freeze),
             staging: self.staging.freeze(|staging| staging.freeze()),
@@ -174,6 +175,7 @@ impl Pack for State {
         self.alerts.pack(writer);
         self.file_holders.pack(writer);
         self.deployments.pack(writer);
+        self.lost_processes.pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -202,6 +204,7 @@ impl Pack for State {
         state.alerts = Pack::unpack(reader)?;
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Pack::unpack(reader)?;
+        state.lost_processes = Pack::unpack(reader)?;
         Ok(state)
     }
 }

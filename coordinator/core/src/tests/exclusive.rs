@@ -5,13 +5,15 @@ use dagmar_common::ids::{ClusterId, Fence, Incarnation, RunNo, Session, WorkerId
 use dagmar_common::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{AttemptStatus, RunStatus};
-use dagmar_common::time::Span;
+use dagmar_common::time::{LogTime, Span};
 
-use super::builder::{Step, graph, task};
+use super::builder::{Step, graph, map, task};
 use super::harness::{Harness, WORKER, hello, nth_incarnation, outcome};
 use super::leases::{attempts, ready};
-use crate::command::{Command, WorkerHello};
+use super::retry::imported_steps;
+use crate::command::{Command, ImportRun, Payload, WorkerHello};
 use crate::effect::{Effect, Reply};
 use crate::query::{UnschedulableReason, WaitReason};
 
@@ -73,6 +75,98 @@ fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
     assert_eq!(harness.running_paths(), ["b"]);
     advance(&mut harness, Span(1));
     assert!(harness.fence("a") > a);
+}
+
+/// Removes the worker, whose processes may live on, and adds another.
+fn replace_worker(harness: &mut Harness) {
+    harness.running.clear();
+    harness.apply(vec![
+        Command::RemoveWorker { worker: WORKER },
+        Command::Hello(hello(OTHER_WORKER, 1, 4)),
+    ]);
+    harness.settle();
+}
+
+/// Archives the ended run, and starts its next generation.
+fn retry_run(harness: &mut Harness, run: RunNo, steps: &[Step]) {
+    let graph = graph(steps);
+    let steps = imported_steps(harness, run, &graph, RetrySelection::Named(["a".into()].into()));
+    let steps = Payload::Inline(steps.expect("the step exists"));
+    harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
+    harness.expect_run(&graph);
+    let submit = harness.submission("run-1", &graph, &[]);
+    harness.apply(vec![Command::Import(Box::new(ImportRun { submit, generation: 1, steps }))]);
+    harness.settle();
+}
+
+#[track_caller]
+fn check_starts_after(harness: &mut Harness, path: &str, wait: Span) {
+    advance(harness, Span(wait.0 - 1));
+    assert!(!harness.running_paths().contains(&path), "the lost process may still run");
+    advance(harness, Span(1));
+    assert!(harness.running_paths().contains(&path));
+}
+
+#[test]
+fn a_retried_step_waits_for_its_lost_process() {
+    let (mut harness, run) = setup(&[task("a").exclusive().non_idempotent(), task("b")]);
+    replace_worker(&mut harness);
+    let elapsed = Span::from_secs(10);
+    advance(&mut harness, elapsed);
+    assert_eq!(harness.retry(run, "a"), Ok(()));
+    let until = LogTime(LOST_AFTER.0);
+    assert_eq!(
+        harness.wait_reasons(run, Some("a")),
+        [WaitReason::LostProcess { until, attempt: 2 }]
+    );
+    check_starts_after(&mut harness, "a", Span(LOST_AFTER.0 - elapsed.0));
+}
+
+#[test]
+fn a_retried_run_waits_for_its_lost_process() {
+    type End = fn(&mut Harness, RunNo);
+    let unknown: End = |harness, _| replace_worker(harness);
+    let cancel_before_loss: End = |harness, run| {
+        harness.cancel(run);
+        replace_worker(harness);
+    };
+    let cancel_after_loss: End = |harness, run| {
+        replace_worker(harness);
+        harness.cancel(run);
+    };
+    let crash_limit: End = |harness, _| {
+        for crash in 1..=harness.state.ruleset.crash_limit {
+            advance(harness, LOST_AFTER);
+            next_incarnation(harness, u64::from(crash) + 1, &[]);
+        }
+    };
+    for (step, end) in [
+        (task("a").non_idempotent(), unknown),
+        (task("a"), cancel_before_loss),
+        (task("a"), cancel_after_loss),
+        (task("a"), crash_limit),
+    ] {
+        let steps = [step.exclusive()];
+        let (mut harness, run) = setup(&steps);
+        end(&mut harness, run);
+        assert!(harness.ended.contains_key(&run));
+        retry_run(&mut harness, run, &steps);
+        check_starts_after(&mut harness, "a", LOST_AFTER);
+    }
+}
+
+#[test]
+fn a_lost_process_delays_only_its_own_item_and_run() {
+    let graph = graph(&[map("m", "xs", &[task("a").exclusive().non_idempotent()])]);
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph, &[("xs", "[1, 2]")]);
+    replace_worker(&mut harness);
+    assert_eq!(harness.retry(run, "m.0"), Ok(()));
+    assert_eq!(harness.running_paths(), ["m.1.a"]);
+    harness.submit(&graph, &[("xs", "[1]")]);
+    assert_eq!(harness.running_paths(), ["m.1.a", "m.0.a"]);
+    advance(&mut harness, LOST_AFTER);
+    assert_eq!(harness.running_paths(), ["m.1.a", "m.0.a", "m.0.a"]);
 }
 
 #[test]

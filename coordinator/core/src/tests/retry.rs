@@ -23,7 +23,7 @@ fn named(paths: &[&str]) -> RetrySelection {
 }
 
 /// Encodes the steps that the next generation of a run imports.
-fn imported_steps(
+pub fn imported_steps(
     harness: &Harness,
     run: RunNo,
     graph: &Graph,

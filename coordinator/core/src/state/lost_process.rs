@@ -1,0 +1,50 @@
+//! Processes of exclusive steps that may still run although their leases have ended.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::time::LogTime;
+
+use super::run::RunRow;
+
+/// Names a step in every generation of its run.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct StepKey {
+    pub namespace: Namespace,
+    pub run: RunId,
+    pub path: String,
+}
+
+/// Kept outside the runs, because a process can outlive its step and its run, and a user can retry
+/// both (decision 0091).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LostProcesses {
+    /// The time by which each process has stopped by itself.
+    pub deadlines: BTreeMap<StepKey, LogTime>,
+}
+
+impl StepKey {
+    fn new(run: &RunRow, row: u32) -> Self {
+        StepKey { namespace: run.namespace.clone(), run: run.id.clone(), path: run.path(row) }
+    }
+}
+
+impl LostProcesses {
+    pub fn insert(&mut self, run: &RunRow, row: u32, deadline: LogTime) {
+        self.deadlines.insert(StepKey::new(run, row), deadline);
+    }
+
+    /// The time until which an earlier process of this step may run.
+    pub fn deadline(&self, run: &RunRow, row: u32) -> Option<LogTime> {
+        // Every step that becomes ready asks, so the usual case must not format a path.
+        if self.deadlines.is_empty() {
+            return None;
+        }
+        self.deadlines.get(&StepKey::new(run, row)).copied()
+    }
+
+    pub fn expire(&mut self, now: LogTime) {
+        self.deadlines.retain(|_, deadline| *deadline > now);
+    }
+}
