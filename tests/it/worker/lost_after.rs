@@ -49,8 +49,9 @@ fn the_retry_of_an_exclusive_step_waits_for_the_process_on_a_removed_worker() {
     let _second = ready_worker(&cluster, "second");
     assert_eq!(cluster.dagmar(&["worker", "remove", "first"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(1));
-    let retry = cluster.dagmar(&["retry", "r", "--detach"]);
-    assert_eq!(retry.code, Some(0), "{retry:?}");
-    let why = cluster.dagmar(&["why", "r"]);
-    assert!(why.out.contains("its lost process may still be running"), "{why:?}");
+    let _retry = cluster.project.start(&["retry", "r", "--step", "pay", "--on", &cluster.address]);
+    wait_until("the retry waits", || {
+        let why = cluster.dagmar(&["why", "r"]);
+        why.out.contains("its lost process may still be running").then_some(())
+    });
 }
