@@ -139,8 +139,8 @@ impl RunTurn<'_> {
         match node.status {
             NodeStatus::Leased if self.run.task_of(row).is_none() => self.halt_group(node.link),
             NodeStatus::Leased => self.cancel_trial(row),
-            // A node with a failed attempt counts as started.
-            _ if node.last_trial != NONE => {
+            // Any earlier lease may have run, even a prefetched one that left no attempt.
+            _ if node.fence != 0 || node.last_trial != NONE => {
                 self.end_waiting(row, NodeStatus::Cancelled, EndReason::FailFast);
             }
             _ => self.end_waiting(row, NodeStatus::Skipped, EndReason::FailFast),

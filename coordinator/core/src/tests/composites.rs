@@ -6,7 +6,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Mode, Step, composite, graph, map, stub, task};
-use super::harness::Harness;
+use super::harness::{Harness, WORKER};
 use super::random::records;
 use crate::command::Command;
 
@@ -64,6 +64,19 @@ fn an_unhandled_failure_cancels_running_steps() {
     harness.finish(running, TrialStatus::Cancelled, &[]);
     assert_eq!(harness.status_line(run), "after– p✗ p.x.a✗ p.y.b⊘ p.y.c–");
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Failed));
+}
+
+/// A worker starts prefetched trials without asking, so this one may have run.
+#[test]
+fn fail_fast_cancels_a_step_whose_prefetched_lease_was_lost() {
+    let branches = parallel("p", &[task("a")], &[task("b")]).with_fail_fast();
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph(&[task("first").next("p"), branches]), PARAMETERS);
+    harness.succeed("first", &[]);
+    assert_eq!(harness.running_paths(), ["p.x.a", "p.y.b"], "the second is prefetched");
+    harness.apply(vec![Command::RemoveWorker { worker: WORKER }]);
+    harness.fail("p.x.a");
+    assert_eq!(harness.status_line(run), "first✓ p✗ p.x.a✗ p.y.b⊘");
 }
 
 #[test]
