@@ -313,6 +313,11 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
              be running",
             format_seconds_between(until, now)
         ),
+        WaitReason::Restored { until } => format!(
+            "can start in {}: the step is exclusive, and a process from before the restore may \
+             still be running",
+            format_seconds_between(until, now)
+        ),
         WaitReason::StagingFailed { worker, reason } => {
             format!("could not start on worker {worker}: {}", escape_invisible(&reason))
         }

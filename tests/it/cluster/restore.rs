@@ -156,6 +156,11 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.project.write("go", "");
     cluster.dev(&["start", "coordinator-3"]);
+    cluster.project.write("locked.yaml", "steps: {write: {command: 'true', mutex: table}}");
+    let locked = ["run", "locked.yaml", "--run-id", "locked", "--detach"];
+    wait_until("it leads", || (cluster.dagmar(&locked, &third).code == Some(0)).then_some(()));
+    let why = cluster.dagmar(&["why", "locked/write"], &third);
+    assert!(why.out.contains("a process from before the restore"), "{why:?}");
     let is_done = || cluster.dagmar(&["show", "a"], &third).out.contains("✓ done").then_some(());
     wait_until("the run has ended", is_done);
     assert_eq!(

@@ -309,6 +309,7 @@ impl State {
                 self.remove_worker(entry, worker, units, out);
             }
         }
+        self.lost_processes.unknown_until = Some(entry.now + self.ruleset.lost_after_min);
         self.leases.advance_epoch();
         Reply::Done
     }

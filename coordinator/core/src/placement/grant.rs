@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::NodeStatus;
+use dagmar_common::time::LogTime;
 
 use super::anti_affinity::{AvoidedWorker, ReadyTrial};
 use super::claims::Claim;
@@ -310,6 +311,17 @@ impl State {
         });
     }
 
+    /// Whether processes must end before a trial of the class starts, however idle the workers are.
+    pub(super) fn awaits_other_processes(&self, class: u32) -> bool {
+        !self.scheduler.has_slot(class) || self.held_after_restore(class).is_some()
+    }
+
+    /// The time until which the class waits for the exclusive processes of the old cluster.
+    pub(crate) fn held_after_restore(&self, class: u32) -> Option<LogTime> {
+        let is_exclusive = self.scheduler.classes[class as usize].guarantees.exclusive;
+        self.lost_processes.unknown_until.filter(|_| is_exclusive)
+    }
+
     /// Whether the class has a ready trial that lacks nothing but a worker.
     fn is_startable(&self, class: u32) -> bool {
         !self.scheduler.classes[class as usize].waiting.is_empty() && self.may_lease(class)
@@ -480,11 +492,9 @@ impl State {
     /// Reserves the worker that fits best for a class that has waited too long.
     fn reserve(&mut self, entry: EntryContext) {
         for number in 0..self.scheduler.classes.len() as u32 {
-            let is_free = self.scheduler.has_slot(number);
-            let class = &mut self.scheduler.classes[number as usize];
-            if !is_free {
-                // A class that waits for its pool needs no worker yet.
-                class.blocked_since = entry.now;
+            if self.awaits_other_processes(number) {
+                // It needs no worker yet.
+                self.scheduler.classes[number as usize].blocked_since = entry.now;
             }
             if !self.is_startable(number) {
                 self.unreserve(number);

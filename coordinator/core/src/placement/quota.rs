@@ -90,7 +90,7 @@ impl QuotaUsage {
 impl State {
     /// Whether a trial of the class lacks nothing but a worker.
     pub(crate) fn may_lease(&self, class: u32) -> bool {
-        self.scheduler.has_slot(class) && self.quota_slots(class, Allocation::default()) > 0
+        !self.awaits_other_processes(class) && self.quota_slots(class, Allocation::default()) > 0
     }
 
     /// The number of further trials of the class that its quota allows, after `planned`.

@@ -89,6 +89,10 @@ pub enum WaitReason {
         until: LogTime,
         attempt: u32,
     },
+    /// The step is exclusive, and the cluster from before a restore may have started it.
+    Restored {
+        until: LogTime,
+    },
     /// Follows the reason for which the step waits now.
     StagingFailed {
         worker: Arc<str>,
@@ -440,6 +444,9 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
         let occupancy = Some(state.within(&run.namespace).pool_occupancy(&pool));
         return reasons.push(WaitReason::Pool { pool, attempt, occupancy });
+    }
+    if let Some(until) = state.held_after_restore(queue.class) {
+        return reasons.push(WaitReason::Restored { until });
     }
     if let Some(quota) = state.exhausted_quota(queue.class) {
         return reasons.push(WaitReason::Quota(quota));

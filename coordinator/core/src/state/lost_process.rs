@@ -22,6 +22,9 @@ pub(crate) struct StepKey {
 pub(crate) struct LostProcesses {
     /// The time by which each process has stopped by itself.
     pub deadlines: BTreeMap<StepKey, LogTime>,
+    /// After a restore, any exclusive step may have a process that the backup does not know. All
+    /// of those have stopped by this time.
+    pub unknown_until: Option<LogTime>,
 }
 
 impl StepKey {
@@ -46,5 +49,6 @@ impl LostProcesses {
 
     pub fn expire(&mut self, now: LogTime) {
         self.deadlines.retain(|_, deadline| *deadline > now);
+        self.unknown_until.take_if(|deadline| *deadline <= now);
     }
 }

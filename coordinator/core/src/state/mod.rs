@@ -181,7 +181,9 @@ impl State {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
         let lease_deadlines =
             workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
-        let lease_deadlines = lease_deadlines.chain(self.scheduler.pools.next_release());
+        let lease_deadlines = lease_deadlines
+            .chain(self.scheduler.pools.next_release())
+            .chain(self.lost_processes.unknown_until);
         let timers = self.timers.earliest().into_iter().chain(self.alerts.next_deadline(self.time));
         lease_deadlines.chain(timers).chain(self.scheduler.recheck_at).min()
     }

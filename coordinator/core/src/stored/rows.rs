@@ -335,7 +335,7 @@ fields!(Claim { class, worker });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools { sizes, usage, are_external });
 fields!(PoolUsage { leases, lost_until, was_resized });
-fields!(LostProcesses { deadlines });
+fields!(LostProcesses { deadlines, unknown_until });
 fields!(StepKey { namespace, run, path });
 fields!(PoolId { name, is_mutex });
 

@@ -3,7 +3,7 @@
 
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
-use dagmar_common::limits::LOST_AFTER;
+use dagmar_common::limits::{LOST_AFTER, LOST_AFTER_MIN};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{AttemptStatus, RunStatus};
@@ -417,6 +417,25 @@ fn a_restored_cluster_rejects_old_workers_and_fences() {
     // A second leader of the restored cluster repeats the command.
     harness.apply(restored());
     assert_eq!(harness.state.leases_of(WorkerNo(1)).count(), 2);
+}
+
+#[test]
+fn a_restored_cluster_waits_for_exclusive_steps_that_started_after_the_backup() {
+    let mut harness = Harness::new(0);
+    let run = harness.submit(&graph(&[task("queued").exclusive(), task("plain")]), &[]);
+    harness.apply(vec![
+        Command::Restored { cluster: ClusterId(5) },
+        Command::Hello(hello(OTHER_WORKER, 1, 4)),
+    ]);
+    // A schedule can start a run again that the backup does not have.
+    harness.submit(&graph(&[task("repeated").exclusive()]), &[]);
+    assert_eq!(harness.running_paths(), ["plain"]);
+    let until = LogTime(LOST_AFTER_MIN.0);
+    assert_eq!(harness.wait_reasons(run, Some("queued")), [WaitReason::Restored { until }]);
+    assert_eq!(harness.state.next_deadline(), Some(until));
+    check_starts_after(&mut harness, "queued", LOST_AFTER_MIN);
+    assert!(harness.running_paths().contains(&"repeated"));
+    assert_eq!(harness.state.next_deadline(), None);
 }
 
 #[test]
