@@ -8,6 +8,7 @@ use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 
 use crate::containers::Engine;
+use crate::out_of_memory::{MemoryCgroup, oom_killer};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::Cluster;
 use crate::support::isolation::{cluster, run, set_mode, start_worker};
@@ -245,6 +246,82 @@ fn the_cpu_weight_of_a_namespace_follows_its_requests_and_cannot_be_evaded() {
     teams.0.project.write("host/go", "");
     teams.finish("ml/r");
     await_weights(["1024\n", "1024\n"]);
+}
+
+const MEMORY_USERS: &str = r#"
+import os, time
+
+def wait_for(name):
+    while not os.path.exists(f"{os.environ['SIGNALS']}/{name}"):
+        time.sleep(0.02)
+
+def enter_host():
+    print(os.getpid(), "started", flush=True)
+    wait_for(os.getpid())
+
+def large():
+    enter_host()
+    held = b"x" * (30 << 20)
+    print("allocated", flush=True)
+    wait_for("go")
+
+def many_small():
+    enter_host()
+    for _ in range(12):
+        if os.fork() == 0:
+            held = b"x" * (5 << 20)
+            wait_for("go")
+            os._exit(0)
+    os.wait()
+    raise MemoryError
+"#;
+
+#[test]
+fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() {
+    let _alone = oom_killer();
+    let small_host = MemoryCgroup::create();
+    for flags in [&[][..], &["--no-cgroups", "--max-processes", "0"]] {
+        let teams = Teams::start(flags, &[]);
+        teams.0.project.write("work.py", MEMORY_USERS);
+        let start = |name, function: &str, resources: Json| {
+            let step = json!({
+                "command_type": "python",
+                "command": function,
+                "resources": resources,
+                "idempotent": false,
+                "env": {"SIGNALS": "HOST"},
+            });
+            teams.submit(name, step);
+            let pid = teams.await_text("logs", name, " started\n").replace(" started\n", "");
+            fs::write(small_host.0.join("cgroup.procs"), &pid).expect("root can");
+            teams.0.project.write(&format!("host/{pid}"), "");
+        };
+        start("ml/r", "work.large", json!({"memory": "100MB"}));
+        teams.await_text("logs", "ml/r", "allocated");
+        start("etl/r", "work.many_small", json!({"cpus": 1}));
+        assert_eq!(teams.dagmar("wait", "etl/r").code, Some(1));
+        teams.0.project.write("host/go", "");
+        teams.finish("ml/r");
+    }
+}
+
+#[test]
+fn every_kind_of_step_without_memory_is_preferred_by_the_oom_killer() {
+    let engine = Engine::start();
+    let socket = format!("unix://{}", engine.project.path("socket").display());
+    let teams = Teams::start(&[], &[("DOCKER_HOST", &socket)]);
+    let script = "(until [ $(cat /proc/self/oom_score_adj) = 1000 ]; do sleep 0.02; done) & wait";
+    teams.0.project.write("work.py", &format!("import os\ndef f(): os.system('{script}')"));
+    let steps = json!({
+        "a": {"command": script},
+        "traced": {"command": script, "cache": true},
+        "container": {"command": script, "container": "tools:1"},
+        "cold": {"command_type": "python", "command": "work.f"},
+        "warm": {"command_type": "python", "command": "work.f", "needs": ["cold"]},
+        "resident": {"command_type": "python", "command": "work.f", "reuse": true},
+    });
+    teams.submit_pipeline("ml/r", &json!({"steps": steps}));
+    teams.finish("ml/r");
 }
 
 #[test]

@@ -15,10 +15,10 @@ pub fn oom_killer() -> MutexGuard<'static, ()> {
 }
 
 /// A cgroup with a 50 MB memory limit, if this user can create one.
-struct MemoryCgroup(PathBuf);
+pub struct MemoryCgroup(pub PathBuf);
 
 impl MemoryCgroup {
-    fn create() -> MemoryCgroup {
+    pub fn create() -> MemoryCgroup {
         let name = format!("dagmar-test-{}", std::process::id());
         let mut created = [("memory", "memory.limit_in_bytes"), ("", "memory.max")].into_iter();
         let created = created.find_map(|(controller, limit)| {

@@ -33,7 +33,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         output_max: 64 << 20,
         exclusive: true,
         cpu_millis: 250,
-        limits: Limits { memory: Some(1 << 30), processes: None },
+        limits: Limits { memory: Some(1 << 30), ..Limits::default() },
     };
     let mut requests = RequestBatch::default();
     requests.push(&Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" });

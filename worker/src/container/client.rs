@@ -11,6 +11,7 @@ use dagmar_common::code_identity;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
+use dagmar_supervisor::limits::BEST_EFFORT_OOM_SCORE;
 use dagmar_supervisor::protocol::Usage;
 use rustix::termios::Termios;
 use serde::{Deserialize, Serialize};
@@ -202,6 +203,7 @@ pub fn create_body(
         // No swap beyond the memory.
         memory_swap: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
         pids_limit: spec.max_processes.map(i64::from),
+        oom_score_adj: spec.is_best_effort.then_some(BEST_EFFORT_OOM_SCORE),
         mounts: Some(mounts.into_iter().map(engine_mount).collect()),
         // The client forwards the output, so the engine need not store it too.
         log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),

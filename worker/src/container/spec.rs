@@ -39,6 +39,7 @@ pub struct ContainerSpec {
     /// In bytes; 0: no limit.
     pub memory: u64,
     pub max_processes: Option<u32>,
+    pub is_best_effort: bool,
 }
 
 /// Runs a task in a container of Docker, Podman or Apptainer.
@@ -52,7 +53,7 @@ impl Executor for ContainerExecutor {
 
 impl ContainerSpec {
     fn for_launch(launch: TaskLaunch<'_>) -> ContainerSpec {
-        let TaskLaunch { task, project, python, max_processes } = launch;
+        let TaskLaunch { task, project, python, limits } = launch;
         let recorded = task.environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         ContainerSpec {
             image: task.environment.container.clone().unwrap_or_default(),
@@ -68,7 +69,8 @@ impl ContainerSpec {
             variables: variables::declared_by(task),
             cpu_millis: task.resources.cpu_millis,
             memory: amount_of(&task.placement.amounts, MEMORY),
-            max_processes,
+            max_processes: limits.processes,
+            is_best_effort: limits.is_best_effort,
         }
     }
 

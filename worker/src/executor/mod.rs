@@ -20,6 +20,7 @@ mod trials;
 use std::path::Path;
 
 use dagmar_common::graph::Task;
+use dagmar_supervisor::protocol::Limits;
 pub(crate) use exit_recovery::wait_for_writer;
 pub use step_limits::StepLimits;
 pub use trials::TrialReport;
@@ -38,8 +39,8 @@ pub struct TaskLaunch<'a> {
     /// The project, or the trial's copy of it.
     pub project: &'a Path,
     pub python: &'a PythonSdk,
-    /// The limit for a launcher whose command is not one of its descendants.
-    pub max_processes: Option<u32>,
+    /// For a launcher whose command is not one of its descendants.
+    pub limits: Limits,
 }
 
 /// A way to run the command of a task.

@@ -430,8 +430,7 @@ impl TrialRunner {
         let (task, python) = (&start.task, &self.python);
         let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
-        let max_processes = self.shared.limits_of(task).processes;
-        let launch = TaskLaunch { task, project, python, max_processes };
+        let launch = TaskLaunch { task, project, python, limits: self.shared.limits_of(task) };
         let line = environment.and_then(|environment| {
             run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
         });

@@ -52,7 +52,11 @@ impl StepLimits {
         // A plugin passes the request on to wherever the step runs.
         let is_here = task.environment.executor.is_none();
         let memory = amount_of(&task.placement.amounts, MEMORY);
-        Limits { memory: (is_here && memory > 0).then_some(memory), processes: self.max_processes }
+        Limits {
+            memory: (is_here && memory > 0).then_some(memory),
+            processes: self.max_processes,
+            is_best_effort: memory == 0,
+        }
     }
 
     /// Lets a supervisor use the cgroups. Call it before the first spawn.

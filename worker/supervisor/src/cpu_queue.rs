@@ -125,7 +125,7 @@ mod tests {
                 directory: packed(),
                 argv: packed(),
                 fork_key: None,
-                has_memory_limit: false,
+                limits: Default::default(),
                 resident: None,
                 awaits_released: false,
                 cgroup: None,

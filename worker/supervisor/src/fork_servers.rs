@@ -216,7 +216,7 @@ impl ForkServers {
     ) -> Option<Fork> {
         let forked = server.fork(job, directory, files).and_then(|(pid, channel)| {
             let inherited_memory =
-                if job.has_memory_limit { unreclaimable_memory(raw_pid(pid)) } else { 0 };
+                if job.limits.memory.is_some() { unreclaimable_memory(raw_pid(pid)) } else { 0 };
             let forks = self.forks.clone();
             let fork = Fork { pid, inherited_memory, server: server.clone(), forks };
             lock(&self.forks).insert(raw_pid(pid));

@@ -74,6 +74,9 @@ pub const SAMPLE_COST_FACTOR: u64 = 50;
 /// The longest such pause.
 pub const SAMPLE_INTERVAL_MAX_US: u64 = 5_000_000;
 
+/// The `oom_score_adj` of best-effort tasks. It is the maximum, which outweighs any process size.
+pub const BEST_EFFORT_OOM_SCORE: i64 = 1_000;
+
 /// Concurrent fork servers. Tasks that need another one start cold until one exits, which each does
 /// after a minute without tasks.
 pub const FORK_SERVERS_MAX: usize = 4;

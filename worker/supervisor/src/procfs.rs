@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use rustix::process::{Pid, Signal, WaitOptions};
 
 use crate::environment::{FENCE_VARIABLE, MARK_VARIABLE, RESIDENT_VARIABLE};
+use crate::limits::BEST_EFFORT_OOM_SCORE;
 use crate::packed::PackedView;
 
 /// The unit of times in /proc, which is the same on all architectures.
@@ -25,6 +26,12 @@ pub struct ProcessStat {
     pub threads: u32,
     /// Its CPU time, with that of the children that it has waited for.
     pub cpu_us: u64,
+}
+
+/// Makes the OOM killer prefer a process and its future children to all that are not marked.
+pub fn mark_best_effort(pid: u32) {
+    // This fails if the process is gone, or not dumpable.
+    let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), BEST_EFFORT_OOM_SCORE.to_string());
 }
 
 /// Reads one process; None if it does not exist.

@@ -149,13 +149,15 @@ pub struct Spawn<'a> {
     pub limits: Limits,
 }
 
-/// The task is killed if all of its processes together exceed one of these.
+/// When a task is killed. The amounts are for all of its processes together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     /// In bytes.
     pub memory: Option<u64>,
     /// Threads count as processes.
     pub processes: Option<u32>,
+    /// No memory is reserved for the task, so it is killed before others if the host runs out.
+    pub is_best_effort: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
-use crate::protocol::{Event, ExitCause, Limits, OnClose, Request, Spawn};
+use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
 use crate::residents::ResidentJob;
 use crate::spawn::{CgroupJob, Job, SpawnError};
 use crate::task::{StopRequest, Task};
@@ -144,7 +144,8 @@ impl Supervisor {
         let slot = self.tasks.insert(Task::new(spawn, masks, pool));
         let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
         let (fence, limits) = (spawn.fence, spawn.limits);
-        let parents = self.cgroups.clone().filter(|_| limits != Limits::default());
+        let needs_cgroup = limits.memory.is_some() || limits.processes.is_some();
+        let parents = self.cgroups.clone().filter(|_| needs_cgroup);
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
@@ -156,10 +157,10 @@ impl Supervisor {
             directory: spawn.directory.to_packed(),
             argv: spawn.argv.to_packed(),
             fork_key,
-            has_memory_limit: limits.memory.is_some(),
+            limits,
             resident: pool.map(|pool| ResidentJob { pool, fence: spawn.fence }),
             awaits_released,
-            cgroup: parents.map(|parents| CgroupJob { parents, fence, limits }),
+            cgroup: parents.map(|parents| CgroupJob { parents, fence }),
             lock: None,
         };
         let Some(lock) = lock else { return self.spawners.push(job) };

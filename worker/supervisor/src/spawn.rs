@@ -23,7 +23,7 @@ use crate::guard::Guard;
 use crate::packed::{PackedStrings, PackedView};
 use crate::protocol::{Limits, SpawnStage};
 use crate::residents::{Resident, ResidentJob};
-use crate::{clock, sys};
+use crate::{clock, procfs, sys};
 
 /// The delay before retrying when no file descriptor is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -44,7 +44,7 @@ pub struct Job {
     pub argv: PackedStrings,
     /// Set if the task can be forked from a fork server.
     pub fork_key: Option<ForkKey>,
-    pub has_memory_limit: bool,
+    pub limits: Limits,
     pub resident: Option<ResidentJob>,
     /// Whether it waits until the idle processes of released pools are gone.
     pub awaits_released: bool,
@@ -57,7 +57,6 @@ pub struct Job {
 pub struct CgroupJob {
     pub parents: Arc<CgroupParents>,
     pub fence: u64,
-    pub limits: Limits,
 }
 
 /// A process that has started.
@@ -127,7 +126,7 @@ impl SpawnContext {
         let guard = self.start_guard(job)?;
         // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
         let cgroup = job.cgroup.as_ref();
-        let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, it.limits).ok());
+        let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, job.limits).ok());
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
         let fork = server.and_then(|server| {
             self.fork_servers.fork(job, directory, &files, server, cgroup.as_ref())
@@ -144,8 +143,12 @@ impl SpawnContext {
             }
         };
         self.file_limit.restore_for(pid);
+        let raw_pid = pid.as_raw_nonzero().get().unsigned_abs();
         if let Some(guard) = &guard {
-            guard.watch(pid.as_raw_nonzero().get().unsigned_abs());
+            guard.watch(raw_pid);
+        }
+        if job.limits.is_best_effort {
+            procfs::mark_best_effort(raw_pid);
         }
         drop((stdout_end, stderr_end));
         match open_pidfd(pid) {

@@ -202,6 +202,10 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     while let Some(&pid) = pids.get(next) {
         next += 1;
         let Some(stat) = procfs::stat(pid) else { continue };
+        if limits.is_best_effort {
+            // It may have been forked before its parent was marked.
+            procfs::mark_best_effort(pid);
+        }
         let status = read(pid, "status");
         let size = unreclaimable_in(&status);
         sizes.push((pid, size));
@@ -264,7 +268,7 @@ fn bytes_in(text: &str, label: &str) -> u64 {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { memory: Some(100), processes: Some(4) };
+    const LIMITS: Limits = Limits { memory: Some(100), processes: Some(4), is_best_effort: false };
 
     fn holding(memory: u64, largest_memory: u64) -> Sample {
         Sample { memory, largest_memory, threads: 4, ..Sample::default() }

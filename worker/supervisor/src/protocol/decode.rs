@@ -127,6 +127,7 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
     let cpu_millis = fields.u32()?;
     let memory = fields.option()?;
     let processes = fields.option()?.map(u32::try_from).transpose().ok()?;
+    let is_best_effort = fields.flag()?;
     let directory = fields.strings()?;
     let argv = fields.strings()?;
     let additions = fields.strings()?;
@@ -142,7 +143,7 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
         output_max,
         exclusive,
         cpu_millis,
-        limits: Limits { memory, processes },
+        limits: Limits { memory, processes, is_best_effort },
     })
 }
 

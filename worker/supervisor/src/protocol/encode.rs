@@ -229,6 +229,7 @@ fn put_spawn(out: &mut Vec<u8>, spawn: &Spawn<'_>) {
     out.extend(spawn.cpu_millis.to_le_bytes());
     put_option(out, spawn.limits.memory);
     put_option(out, spawn.limits.processes.map(u64::from));
+    out.push(u8::from(spawn.limits.is_best_effort));
     for strings in [spawn.directory, spawn.argv, spawn.additions] {
         put_strings(out, strings);
     }

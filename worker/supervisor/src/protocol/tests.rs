@@ -26,7 +26,7 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         output_max: 64 << 20,
         exclusive: false,
         cpu_millis: 250,
-        limits: Limits { memory: Some(1 << 40), processes: Some(u32::MAX) },
+        limits: Limits { memory: Some(1 << 40), processes: Some(u32::MAX), is_best_effort: true },
     };
     check(&[
         Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" },
