@@ -298,8 +298,10 @@ fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() 
         };
         start("ml/r", "work.large", json!({"memory": "100MB"}));
         teams.await_text("logs", "ml/r", "allocated");
+        let earlier_kills = small_host.oom_kills();
         start("etl/r", "work.many_small", json!({"cpus": 1}));
         assert_eq!(teams.dagmar("wait", "etl/r").code, Some(1));
+        assert!(small_host.oom_kills() > earlier_kills, "the host did not run out of memory");
         teams.0.project.write("host/go", "");
         teams.finish("ml/r");
     }

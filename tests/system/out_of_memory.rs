@@ -30,6 +30,14 @@ impl MemoryCgroup {
         require(created.is_some(), "root, to create a memory cgroup");
         created.expect("checked above")
     }
+
+    pub fn oom_kills(&self) -> u64 {
+        let read = |name| fs::read_to_string(self.0.join(name));
+        let events = read("memory.oom_control").or_else(|_| read("memory.events"));
+        let events = events.expect("the cgroup exists");
+        let count = events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
+        count.expect("the kernel counts kills")
+    }
 }
 
 impl Drop for MemoryCgroup {
