@@ -85,6 +85,8 @@ pub enum EnvelopeError {
         "has version {found} of kind {kind}, but the newest supported version is {max_version}"
     )]
     UnsupportedVersion { kind: u16, found: u16, max_version: u16 },
+    #[error("was written by Dagmar 0.1.0, whose rules this version cannot replay")]
+    Retired,
     #[error("was written by a pre-release build of Dagmar, whose formats are not supported")]
     Prerelease,
 }

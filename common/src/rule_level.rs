@@ -8,11 +8,14 @@
 /// A change to what `apply` does with existing commands needs a new level, and a branch that keeps
 /// the old behavior for logs of lower levels. A constant can change without one, because its value
 /// is in the log.
-pub const LEVEL: u32 = 1;
+pub const LEVEL: u32 = 2;
 
-/// The lowest level at which this build can lead: that of the previous release, so that the
-/// coordinators of a cluster can be upgraded one at a time.
-pub const LEVEL_MIN: u32 = 1;
+/// The lowest level at which this build can replay and lead. It is normally that of the previous
+/// release, so that the coordinators of a cluster can be upgraded one at a time.
+pub const LEVEL_MIN: u32 = 2;
+
+/// The level of Dagmar 0.1.0, whose rules are gone (decision 0094). Only its backups are read.
+pub const RETIRED_LEVEL: u32 = 1;
 
 /// Stands in for the next level in tests of upgrades. It adds one command and one graph key, both
 /// without effect. No release gets this number, so a real later level is never mistaken for it.
@@ -20,5 +23,5 @@ pub const TEST_LEVEL: u32 = u16::MAX as u32;
 
 /// Whether this build can replay a log of this level.
 pub fn is_supported(level: u32) -> bool {
-    (1..=LEVEL).contains(&level) || level == TEST_LEVEL
+    (LEVEL_MIN..=LEVEL).contains(&level) || level == TEST_LEVEL
 }

@@ -43,6 +43,13 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
         StoreError::Newer { reason, path } => {
             newer_version_error(&format!("the log of {run} was"), path, reason)
         }
+        StoreError::Retired { path } => {
+            Error::new(Code::Older, format!("{run} was started by Dagmar 0.1.0, and has not ended"))
+                .at(path.display().to_string())
+                .with_detail("this version cannot replay its log; nothing was changed")
+                .with_help(format!("dagmar resume {run}    with 0.1.0, or dagmar cancel {run}"))
+                .with_help(deletion_hint(live_dir))
+        }
         StoreError::Locked { pid, .. } => {
             let holder =
                 pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));

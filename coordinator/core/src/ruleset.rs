@@ -5,7 +5,7 @@
 //! leader writes its rule set into the log with `LeaderUp`, and replay uses that one.
 
 use dagmar_common::limits;
-use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
+use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, RETIRED_LEVEL, TEST_LEVEL};
 use dagmar_common::time::Span;
 
 /// A type of constant, and the range in which sums and products with it cannot overflow. Zero is
@@ -79,7 +79,7 @@ macro_rules! constants {
 
             /// The rule set before the first leader, which is the same in every build.
             pub fn baseline() -> Self {
-                Ruleset { level: 1, $( $name: $baseline, )* }
+                Ruleset { level: 2, $( $name: $baseline, )* }
             }
 
             /// The constants that differ from their baseline, by id.
@@ -168,6 +168,11 @@ impl Ruleset {
 
     /// The rule set recorded in a log; None if this build does not support it.
     pub(crate) fn from_overrides(level: u32, overrides: &[(u8, u64)]) -> Option<Self> {
+        if level == RETIRED_LEVEL {
+            // Only a backup without runs gets here, and the first leader sets its own rules.
+            return Some(Ruleset::baseline());
+        }
+
         let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
         overrides.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
         rule_level::is_supported(level).then_some(ruleset)

@@ -372,9 +372,11 @@ fn open_log(data_dir: &Path) -> Result<OpenLog, Error> {
 }
 
 fn log_error(data_dir: &Path, error: &OpenError) -> Error {
-    Error::new(Code::Storage, "cannot open the coordinator's log")
-        .at(data_dir.display().to_string())
-        .with_detail(error.to_string())
+    error.upgrade_error().unwrap_or_else(|| {
+        Error::new(Code::Storage, "cannot open the coordinator's log")
+            .at(data_dir.display().to_string())
+            .with_detail(error.to_string())
+    })
 }
 
 async fn shutdown_signal() {

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::stored::RestoreError;
 use dagmar_replica::{PersistRequest, RecoveredLog};
-use thiserror::Error;
 
 use crate::raft::disk::LogTarget;
 use crate::raft::replay::{self, RestoreFailure};
@@ -30,7 +30,7 @@ pub struct OpenLog {
 }
 
 /// The reason why a log cannot be opened.
-#[derive(Debug, Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}")]
     Store(#[from] StoreError),
@@ -38,6 +38,25 @@ pub enum OpenError {
     Snapshot { at: LogIndex, error: RestoreError },
     #[error("cannot generate a random number: {0}")]
     Random(io::Error),
+}
+
+impl OpenError {
+    /// The instructions for the operator, if this is the log of a coordinator of Dagmar 0.1.0.
+    pub fn upgrade_error(&self) -> Option<Error> {
+        let OpenError::Store(StoreError::Retired { path }) = self else { return None };
+        let log = shell_quote(&path.display().to_string());
+        let kept = shell_quote(&format!("{}-0.1.0", path.display()));
+        let data = shell_quote(&path.parent().unwrap_or(path).display().to_string());
+
+        let error = Error::new(Code::Older, "the coordinator's log was written by Dagmar 0.1.0")
+            .at(path.display().to_string())
+            .with_detail("this version cannot replay that log; nothing was changed")
+            .with_detail("see \"Upgrade from 0.1.0\" in docs/operations/upgrades.md")
+            .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
+            .with_help(format!("mv {log} {kept}    on every coordinator"))
+            .with_help(format!("dagmar coordinator restore FILE --data {data}    on one of them"));
+        Some(error)
+    }
 }
 
 impl OpenLog {

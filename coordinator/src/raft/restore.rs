@@ -13,6 +13,7 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::ApplyOutput;
 use dagmar_coordinator_core::query::NamespaceView;
+use dagmar_coordinator_core::stored::RestoreError;
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, PersistRequest, SnapshotMeta, WriteToken};
@@ -23,7 +24,7 @@ use crate::history::store::{SegmentStore, position_of};
 use crate::raft::driver::snapshotting;
 use crate::raft::open::{random_u128, read_only};
 use crate::raft::peers::{replica_id_of, storage_id};
-use crate::raft::replay;
+use crate::raft::replay::{self, RestoreFailure};
 use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 
 /// The name in `paused by …`.
@@ -68,11 +69,8 @@ pub fn from_backup(
     if prerelease::is_prerelease_file(file) {
         return Err(prerelease::error(&format!("the backup {}", file.display())));
     }
-    let state = replay::restore_file(file).map_err(|error| {
-        Error::new(Code::Damaged, "cannot read the backup")
-            .at(file.display().to_string())
-            .with_detail(error.to_string())
-    })?;
+    let state = replay::restore_file(file)
+        .map_err(|failure| backup_error(&failure).at(file.display().to_string()))?;
     let finished = finished.among_runs_of(&state)?;
     create_log(state, None, log_dir, finished)
 }
@@ -84,7 +82,8 @@ pub fn from_survivor(
     old_log_dir: &Path,
     finished: &FinishedRuns,
 ) -> Result<RestoreSummary, Error> {
-    let (recovered, mut state) = read_only(log_dir).map_err(|error| restore_error(&error))?;
+    let (recovered, mut state) = read_only(log_dir)
+        .map_err(|error| error.upgrade_error().unwrap_or_else(|| restore_error(&error)))?;
     let (mut last_time, mut applied) = (None, ApplyOutput::default());
     for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
         let batch = batch.map_err(|error| restore_error(&error))?;
@@ -227,4 +226,15 @@ impl FinishedRuns {
 
 fn restore_error(error: &dyn std::fmt::Display) -> Error {
     Error::new(Code::Storage, "cannot recreate the log").with_detail(error.to_string())
+}
+
+fn backup_error(failure: &RestoreFailure) -> Error {
+    match failure {
+        RestoreFailure::State(RestoreError::RetiredRuns) => {
+            Error::new(Code::Older, "this backup of Dagmar 0.1.0 has live runs")
+                .with_detail("this version cannot continue them; nothing was changed")
+                .with_help("with 0.1.0, let them end or cancel them, and take another backup")
+        }
+        _ => Error::new(Code::Damaged, "cannot read the backup").with_detail(failure.to_string()),
+    }
 }

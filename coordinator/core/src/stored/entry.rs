@@ -5,7 +5,7 @@
 
 use dagmar_common::encoding::{self, EncodingError};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::rule_level::{self, LEVEL};
+use dagmar_common::rule_level::{self, LEVEL, RETIRED_LEVEL};
 use thiserror::Error;
 
 use crate::command::CommandBatch;
@@ -33,17 +33,21 @@ pub fn encode_batch_at(level: u32, batch: &CommandBatch, out: &mut Vec<u8>) {
 }
 
 pub fn decode_batch(bytes: &[u8]) -> Result<CommandBatch, StoredError> {
-    let (_, body) = open_at_level(EnvelopeKind::Batch, bytes)?;
+    let (level, body) = open_at_level(EnvelopeKind::Batch, bytes)?;
+    if u32::from(level) == RETIRED_LEVEL {
+        return Err(EnvelopeError::Retired.into());
+    }
     Ok(encoding::decode(body)?)
 }
 
-/// Opens an envelope whose version is a rule level.
+/// Opens an envelope whose version is a rule level. The caller decides about the retired one.
 pub(super) fn open_at_level(
     kind: EnvelopeKind,
     bytes: &[u8],
 ) -> Result<(u16, &[u8]), EnvelopeError> {
     let (version, body) = envelope::open(kind, u16::MAX, bytes)?;
-    if !rule_level::is_supported(version.into()) {
+    let level = u32::from(version);
+    if level != RETIRED_LEVEL && !rule_level::is_supported(level) {
         return Err(EnvelopeError::UnsupportedVersion {
             kind: kind as u16,
             found: version,

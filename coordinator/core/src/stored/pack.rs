@@ -35,6 +35,8 @@ pub enum RestoreError {
     /// The checksums hold but the content is invalid: another program wrote it.
     Malformed(&'static str),
     Graph(String),
+    /// A backup of Dagmar 0.1.0 has runs, which would continue under other rules.
+    RetiredRuns,
 }
 
 /// A type with a stored form in snapshots.
@@ -70,7 +72,6 @@ impl<'a> Writer<'a> {
         }
     }
 
-    #[cfg_attr(not(test), expect(dead_code, reason = "no field is newer than version 1 yet"))]
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -174,7 +175,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    #[cfg_attr(not(test), expect(dead_code, reason = "no field is newer than version 1 yet"))]
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -360,6 +360,9 @@ impl std::fmt::Display for RestoreError {
             RestoreError::Truncated => f.write_str("the snapshot is truncated"),
             RestoreError::Malformed(description) => {
                 write!(f, "the snapshot contains {description}")
+            }
+            RestoreError::RetiredRuns => {
+                f.write_str("the snapshot contains live runs of Dagmar 0.1.0")
             }
             RestoreError::Graph(reason) => write!(f, "invalid graph in the snapshot: {reason}"),
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::rule_level::RETIRED_LEVEL;
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::placement::WaitingRun;
@@ -235,7 +236,13 @@ fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
 }
 
 fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
-    for _ in 0..reader.varint()? {
+    let count = reader.varint()?;
+    // Every run has a graph.
+    if count > 0 && u32::from(reader.version()) == RETIRED_LEVEL {
+        return Err(RestoreError::RetiredRuns);
+    }
+
+    for _ in 0..count {
         let (digest, generated_bytes) = (Digest::unpack(reader)?, reader.varint()?);
         let graph_error = |error: DecodeError| RestoreError::Graph(error.to_string());
         let mut assembler = GraphAssembler::default();

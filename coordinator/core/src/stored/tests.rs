@@ -431,7 +431,7 @@ fn the_golden_batch_has_every_command() {
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = dagmar_golden::frozen("batch-v1.bin", &bytes);
+    let golden = dagmar_golden::frozen("batch-v2.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -486,10 +486,19 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = dagmar_golden::frozen("snapshot-v1.bin", &bytes);
+    let golden = dagmar_golden::frozen("snapshot-v2.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(restored.run(RunNo(1)).map(|run| run.counts().succeeded), Some(5));
+}
+
+#[test]
+fn entries_and_runs_of_the_retired_level_are_refused() {
+    let entry = dagmar_golden::released("batch-v1.bin");
+    assert_eq!(decode_batch(&entry), Err(EnvelopeError::Retired.into()));
+
+    let snapshot = dagmar_golden::released("snapshot-v1.bin");
+    assert_eq!(State::restore([snapshot]).err(), Some(RestoreError::RetiredRuns));
 }
 
 #[test]
@@ -612,7 +621,7 @@ fn an_excessive_length_is_refused_before_allocation() {
     let mut body = vec![0, 0, 0];
     body.push(253);
     body.extend(u64::MAX.to_le_bytes());
-    let sealed = seal(EnvelopeKind::Batch, 1, &body);
+    let sealed = seal(EnvelopeKind::Batch, LEVEL as u16, &body);
     assert!(matches!(decode_batch(&sealed), Err(StoredError::Malformed(_))));
     assert!(matches!(decode_parameters(&body[3..]), Err(StoredError::Malformed(_))));
 }

@@ -30,7 +30,7 @@ fn grants_follow_the_rule_set_of_the_log() {
 fn an_unknown_rule_set_is_refused() {
     let current = Ruleset::current();
     assert_eq!(Ruleset::from_overrides(LEVEL, &current.overrides()), Some(current));
-    assert_eq!(Ruleset::from_overrides(1, &[]), Some(Ruleset::baseline()));
+    assert_eq!(Ruleset::from_overrides(2, &[]), Some(Ruleset::baseline()));
     assert_eq!(Ruleset::from_overrides(LEVEL + 1, &[]), None, "a newer level");
     assert_eq!(Ruleset::from_overrides(LEVEL, &[(250, 1)]), None, "an unknown constant");
     assert_eq!(Ruleset::from_overrides(LEVEL, &[(1, 0)]), None, "a divisor of zero");

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
+use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_member::StateHash;
@@ -178,9 +179,10 @@ impl PeerNetwork {
         let response =
             response.map_err(|_| timeout_error())?.map_err(|status| from_status(&status))?;
         let response = response.into_inner();
-        if response.rule_level == 0 {
-            return Err(Error::new(Code::Older, format!("{peer} runs a pre-release build"))
-                .with_help("start all coordinators with this build and empty data directories"));
+        if response.rule_level < LEVEL_MIN {
+            let message = format!("{peer} runs a version that is too old to share a cluster with");
+            return Err(Error::new(Code::Older, message)
+                .with_help("upgrade all coordinators, as docs/operations/upgrades.md describes"));
         }
         decode_handshake(response)
             .ok_or_else(|| Error::new(Code::Newer, format!("invalid response from {peer}")))

@@ -19,6 +19,8 @@ pub enum StoreError {
     Corrupt { reason: String, path: PathBuf },
     #[error("{}: {reason}; use the version that wrote it, or a newer one", .path.display())]
     Newer { reason: String, path: PathBuf },
+    #[error("{}: this log {}", .path.display(), EnvelopeError::Retired)]
+    Retired { path: PathBuf },
     #[error("{}: cannot {action}: {source}", .path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("the log store is unusable after an earlier error ({first}); restart the process")]

@@ -60,17 +60,22 @@ pub(super) struct Watermark {
 /// A stored record with its kind and encoding.
 pub(super) trait StoredRecord: Sized {
     const KIND: EnvelopeKind;
+    const VERSION: u16 = VERSION;
     fn write(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 
     fn seal(&self) -> Vec<u8> {
         let mut body = Vec::new();
         self.write(&mut body);
-        envelope::seal(Self::KIND, VERSION, &body)
+        envelope::seal(Self::KIND, Self::VERSION, &body)
     }
 
     fn open(bytes: &[u8]) -> Result<Self, EnvelopeError> {
-        let (_, body) = envelope::open(Self::KIND, VERSION, bytes)?;
+        let (version, body) = envelope::open(Self::KIND, Self::VERSION, bytes)?;
+        if version < Self::VERSION {
+            return Err(EnvelopeError::Retired);
+        }
+
         let mut reader = Reader(body);
         // A valid envelope with an invalid body: the format changed without a version bump.
         Self::read(&mut reader).filter(|_| reader.0.is_empty()).ok_or(EnvelopeError::BadMagic)
@@ -138,6 +143,9 @@ impl StoredRecord for SnapshotFooter {
 
 impl StoredRecord for Watermark {
     const KIND: EnvelopeKind = EnvelopeKind::Watermark;
+    /// Version 1 has the same fields, and marks a log of Dagmar 0.1.0. The watermark is read first,
+    /// so such a log is refused before anything writes to it.
+    const VERSION: u16 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.storage.0.to_le_bytes());
@@ -254,9 +262,9 @@ mod tests {
         let mut body = Vec::new();
         record.write(&mut body);
         body.push(0);
-        let longer = envelope::seal(F::KIND, VERSION, &body);
+        let longer = envelope::seal(F::KIND, F::VERSION, &body);
         assert!(F::open(&longer).is_err(), "a byte too many");
-        let shorter = envelope::seal(F::KIND, VERSION, &body[..body.len() - 2]);
+        let shorter = envelope::seal(F::KIND, F::VERSION, &body[..body.len() - 2]);
         assert!(F::open(&shorter).is_err(), "a byte too few");
     }
 
@@ -292,7 +300,10 @@ mod tests {
     #[test]
     fn the_watermark_matches_the_golden_file() {
         let (storage, last) = (StorageId(6), LogIndex(0x1133));
-        check(&Watermark { storage, sequence: 99, last }, "raft-watermark-v1.bin");
+        check(&Watermark { storage, sequence: 99, last }, "raft-watermark-v2.bin");
+
+        let retired = dagmar_golden::released("raft-watermark-v1.bin");
+        assert_eq!(Watermark::open(&retired), Err(EnvelopeError::Retired));
     }
 
     #[test]

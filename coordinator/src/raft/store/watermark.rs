@@ -69,6 +69,9 @@ impl WatermarkFile {
         {
             return Err(StoreError::Newer { reason: newer.to_string(), path });
         }
+        if slots.contains(&Err(EnvelopeError::Retired)) {
+            return Err(StoreError::Retired { path: directory.into() });
+        }
         let highest = slots.iter().flatten().max_by_key(|slot| slot.sequence).copied();
         match highest {
             Some(highest) => Ok((WatermarkFile { file, path }, highest)),
