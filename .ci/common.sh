@@ -12,6 +12,8 @@ chmod 755 "$scratch"
 # A single build gains nothing from incremental compilation.
 if [ -n "${CI:-}" ]; then export CARGO_INCREMENTAL=0; fi
 
+ZENSICAL=zensical==0.1.6
+
 fail() {
   printf '\n%s: %s\n' "$0" "$1" >&2
   exit 1
@@ -38,6 +40,8 @@ print_summary() {
     "$scratch/output" || true
   printf '\nall checks passed in %d s\n' "$SECONDS"
 }
+
+without_git_identity() { GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_SYSTEM=/dev/null "$@"; }
 
 has() { command -v "$1" >/dev/null; }
 
@@ -95,15 +99,20 @@ install_apptainer() {
   PATH=$PATH:$scratch/apptainer/bin
 }
 
-install_system_test_tools() {
-  apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
-    psql:postgresql chromium:chromium systemd-analyze:systemd promtool:prometheus \
-    go:golang-go npm:npm make:make nginx:nginx
+# What the checks of .ci/run need.
+install_basic_test_tools() {
+  apt_install git:git strace:strace ip:iproute2 curl:curl sqlite3:sqlite3 chromium:chromium \
+    npm:npm make:make dockerd:docker.io
   # Debian ships the venv module separately.
   python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
-  install_apptainer
   install_s3_server
   install_uv
+}
+
+install_system_test_tools() {
+  install_basic_test_tools
+  apt_install psql:postgresql systemd-analyze:systemd promtool:prometheus go:golang-go nginx:nginx
+  install_apptainer
   if [ -z "${DAGMAR_AZURITE:-}" ] && ! command -v azurite-blob >/dev/null; then
     npm install --silent --ignore-scripts --prefix "$scratch/azurite" azurite@3.35.0
     export DAGMAR_AZURITE=$scratch/azurite/node_modules/.bin/azurite-blob
@@ -113,7 +122,7 @@ install_system_test_tools() {
   if [ -z "${DAGMAR_PYTHON:-}" ]; then
     python3 -m venv "$scratch/python"
     "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mlflow \
-      'moto[server]' zensical==0.1.6
+      'moto[server]'
     export DAGMAR_PYTHON=$scratch/python/bin/python
   fi
   if [ -z "${DAGMAR_ARGO_VALIDATE:-}" ]; then

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [simulation, models, kills, outages, failover, every-bit, fuzz, mutants, deploy, aarch64]
+        suite: [system, web, simulation, models, kills, outages, failover, every-bit, fuzz, mutants, deploy, aarch64]
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:

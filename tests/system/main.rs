@@ -1,7 +1,7 @@
 //! System tests: those that need root or a tool besides Rust, a C compiler and Python.
 //!
-//! `cargo test --workspace` leaves them out. `.ci/run` installs their tools, and runs
-//! `cargo test --workspace --test system`.
+//! `cargo test --workspace` leaves them out. `.ci/run` runs those that need no server except Docker
+//! and S3. `.ci/extended system` installs all tools, and runs `cargo test --workspace --test system`.
 
 #[path = "../it/support/mod.rs"]
 #[expect(dead_code, reason = "tests/it uses the rest of the harness")]
