@@ -149,7 +149,7 @@ codes! {
     Newer = 903 => "NEWER",
     fix: "Upgrade Dagmar to that version or a later one.";
 
-    /// The data or the request comes from an unsupported pre-release build. Nothing was changed.
+    /// The data or the request comes from an unsupported earlier build. Nothing was changed.
     Older = 904 => "OLDER",
     fix: "Read the data with the build that wrote it, or move it away and start again.";
 

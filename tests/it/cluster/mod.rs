@@ -12,3 +12,4 @@ pub mod restore;
 pub mod stalled_clients;
 pub mod submissions;
 pub mod systemd;
+pub mod upgrade;

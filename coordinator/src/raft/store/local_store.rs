@@ -90,6 +90,11 @@ impl LocalLogStore {
         if !directory.join(super::log::FILE_NAME).exists() {
             return Err(StoreError::NoLog { path: directory.into() });
         }
+        // Taking the lock writes to the directory.
+        if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
+            return Err(retired);
+        }
+
         let lock = DirectoryLock::exclusive(directory)?;
         let (mut watermark, highest) = WatermarkFile::open(directory)?;
         let (mut log, contents) = LogFile::open(directory)?;
