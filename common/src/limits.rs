@@ -243,6 +243,17 @@ pub const QUORUM_ROUND_INTERVAL: Span = Span::from_millis(250);
 pub const QUORUM_ROUND_TIMEOUT: Span = Span::from_secs(1);
 /// Messages queued behind an unanswered hello; with more the stream is closed.
 pub const HELLO_BACKLOG_MAX: usize = 1_024;
+/// The size of those messages together.
+pub const HELLO_BACKLOG_BYTES_MAX: usize = 4 << 20;
+/// The name, labels, resources and namespaces of a worker; with more its hello is refused.
+pub const WORKER_DESCRIPTION_BYTES_MAX: usize = 64 << 10;
+/// Fences that a worker lists in its hello, or reports as started; with more the stream is closed.
+pub const WORKER_FENCES_MAX: usize = 4 * WORKER_LEASES_MAX as usize;
+/// Reports of one worker that wait for the log. A further message closes its stream, and the worker
+/// sends the rest again after its next hello.
+pub const WORKER_REPORTS_BYTES_MAX: usize = 16 << 20;
+/// Lease streams of one worker id, including those of earlier incarnations; another is closed.
+pub const WORKER_STREAMS_MAX: usize = 8;
 /// While the worker has other work, outcomes are batched for this long.
 pub const OUTCOME_BATCH_DELAY: Span = Span::from_millis(30);
 /// A batch of this many outcomes is sent immediately.

@@ -5,6 +5,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
+use crate::graph::SecretLocation;
 use crate::ids::WorkerId;
 use crate::namespace::{Namespace, NamespaceSet};
 
@@ -101,6 +102,13 @@ impl Grants {
     pub fn highest_role(&self) -> Option<Role> {
         self.cluster.max(self.namespaces.values().copied().max())
     }
+
+    /// Whether these roles permit everything that `other` permits.
+    pub fn includes(&self, other: &Grants) -> bool {
+        let mut roles = other.namespaces.iter();
+        self.cluster >= other.cluster
+            && roles.all(|(namespace, role)| self.role_in(namespace) >= Some(*role))
+    }
 }
 
 /// What the workers of a token may claim. The default allows everything.
@@ -108,6 +116,25 @@ impl Grants {
 pub struct WorkerBounds {
     pub namespaces: NamespaceSet,
     pub labels: Option<BTreeSet<(String, String)>>,
+}
+
+impl WorkerBounds {
+    /// The first label that is not allowed. Those that announce secrets are not restricted.
+    pub fn forbidden_label<'a>(
+        &self,
+        labels: &'a [(String, String)],
+    ) -> Option<&'a (String, String)> {
+        let allowed = self.labels.as_ref()?;
+        let mut chosen = labels.iter().filter(|(key, _)| SecretLocation::from_label(key).is_none());
+        chosen.find(|label| !allowed.contains(label))
+    }
+
+    pub fn allows_namespaces(&self, claimed: &NamespaceSet) -> bool {
+        match claimed {
+            NamespaceSet::All => self.namespaces == NamespaceSet::All,
+            NamespaceSet::Only(names) => names.iter().all(|name| self.namespaces.contains(name)),
+        }
+    }
 }
 
 macro_rules! random_id {
@@ -140,7 +167,7 @@ random_id! {
 }
 
 /// The holder of a certificate. The text form is a URI, in which certificates carry it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct MemberName {
     /// The id of the cluster's certificate authority.
     pub cluster: String,

@@ -398,6 +398,7 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         lost_after: None,
         unhealthy_reason: None,
         enforces_pools: true,
+        certificate: None,
     }
 }
 

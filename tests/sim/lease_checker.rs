@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::amount_of;
-use dagmar_common::ids::{Fence, RequestId, RunId, RunNo};
+use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
 use dagmar_common::record::NodeStatus;
@@ -44,6 +44,8 @@ pub struct LeaseChecker {
     /// Runs whose time limit is over: some of their trials may end without an outcome.
     cancelled: BTreeSet<RunNo>,
     retries: BTreeSet<RequestId>,
+    /// Workers whose outcomes no longer count.
+    removed: BTreeSet<WorkerId>,
     pub outcomes: u64,
 }
 
@@ -122,6 +124,9 @@ impl LeaseChecker {
     /// If its item has failed all the same, the named step and its dependents run again.
     pub fn on_replies(&mut self, batch: &CommandBatch, replies: &[Reply]) {
         for pair in batch.commands.iter().zip(replies) {
+            if let (Command::RemoveWorker { worker }, Reply::Done) = pair {
+                self.removed.insert(*worker);
+            }
             let (Command::RetryStep(retry), Reply::Done) = pair else { continue };
             let run = self.run_ids.iter().rfind(|(_, id)| **id == retry.run).map(|(run, _)| *run);
             let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else { continue };
@@ -159,8 +164,8 @@ impl LeaseChecker {
             }
         }
         for command in &entry.batch.commands {
-            let outcomes = match command {
-                Command::Outcomes { outcomes, .. } => outcomes,
+            let (worker, outcomes) = match command {
+                Command::Outcomes { worker, outcomes } => (worker, outcomes),
                 Command::Cancel { run, .. } => {
                     self.stopped.insert(run.clone());
                     continue;
@@ -175,6 +180,7 @@ impl LeaseChecker {
             for outcome in outcomes {
                 match verdicts.get(&outcome.fence) {
                     Some(true) => self.on_recorded(outcome),
+                    Some(false) if self.removed.contains(worker) => {}
                     Some(false) => self.check_rejection(outcome.fence),
                     None => {}
                 }

@@ -97,6 +97,7 @@ impl Worker {
             lost_after: Some(lost_after),
             unhealthy_reason: None,
             enforces_pools: false,
+            certificate: None,
         }
     }
 

@@ -8,6 +8,7 @@ use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
+use crate::member::MemberName;
 use crate::namespace::{Namespace, NamespaceSet};
 use crate::scope::Scope;
 use crate::step_path::format_step_path;
@@ -77,6 +78,18 @@ impl FromWorker {
             FromWorker::Idle(_) => "idle",
         }
     }
+
+    /// An estimate of the memory that the message's lists and texts occupy.
+    pub fn bytes(&self) -> usize {
+        match self {
+            FromWorker::Hello(hello) => hello.description_bytes() + size_of_val(&*hello.held),
+            FromWorker::Heartbeat(_) => 0,
+            FromWorker::Started(started) => size_of_val(&**started),
+            FromWorker::Outcomes(outcomes) => outcomes.iter().map(Outcome::bytes).sum(),
+            FromWorker::Returned(returned) => returned.iter().map(ReturnedLease::bytes).sum(),
+            FromWorker::Idle(function) => function.path.len(),
+        }
+    }
 }
 
 impl ToWorker {
@@ -124,6 +137,28 @@ pub struct Hello {
     /// The namespaces whose steps the worker runs.
     pub namespaces: NamespaceSet,
     pub held: Vec<HeldFence>,
+    /// The certificate of the stream, or None for the local token. It is not part of the message:
+    /// the coordinator that has authenticated the stream fills it in.
+    pub certificate: Option<MemberName>,
+}
+
+impl Hello {
+    /// An estimate of what the replicated state keeps of this hello.
+    pub fn description_bytes(&self) -> usize {
+        const ENTRY_BYTES: usize = 64;
+
+        let mut bytes = self.name.len() + self.binary_version.len();
+        for (key, value) in &self.labels {
+            bytes += ENTRY_BYTES + key.len() + value.len();
+        }
+        for (name, _) in &self.resources {
+            bytes += ENTRY_BYTES + name.len();
+        }
+        if let NamespaceSet::Only(names) = &self.namespaces {
+            bytes += ENTRY_BYTES * names.len();
+        }
+        bytes
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

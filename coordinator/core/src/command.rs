@@ -8,15 +8,16 @@ use dagmar_common::ids::{
     Session, Term, WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
+use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSet};
 use dagmar_common::record::{ApprovalDecision, RunStatus};
-use dagmar_common::rule_level::TEST_LEVEL;
+use dagmar_common::rule_level::{LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::Enforcement;
 
 use crate::audit::AuditRecord;
 use crate::deployment::PipelineChange;
-use crate::members::MemberChange;
+use crate::members::{Authorization, MemberChange};
 use crate::namespaces::NamespaceChange;
 use crate::ruleset::Ruleset;
 
@@ -163,6 +164,11 @@ pub enum Command {
         namespace: Namespace,
         change: NamespaceChange,
     },
+    /// A member's change. It is refused if the member has lost access since its call was allowed.
+    Authorized {
+        by: Box<Authorization>,
+        command: Box<Command>,
+    },
 }
 
 /// The result of a node's decision request.
@@ -281,12 +287,31 @@ pub struct WorkerHello {
     pub unhealthy_reason: Option<String>,
     /// Set for the worker of a local run, which limits pools with locks that other runs share.
     pub enforces_pools: bool,
+    /// None for a worker with the local token, or in the coordinator's own process.
+    pub certificate: Option<MemberName>,
 }
 
 impl Command {
     /// The first command of a leader of this build.
     pub fn leader_up() -> Self {
         Command::LeaderUp(Box::new(Ruleset::current()))
+    }
+
+    /// Makes the command depend on the caller's access at the time when it is applied, unless it
+    /// only does the coordinator's bookkeeping for the call.
+    pub fn on_behalf_of(self, caller: &Authorization) -> Command {
+        let is_bookkeeping = matches!(
+            self,
+            Command::Stage { .. }
+                | Command::Archived { .. }
+                | Command::AlertDone { .. }
+                | Command::Audit(_)
+                | Command::AuditChange(_)
+        );
+        if is_bookkeeping {
+            return self;
+        }
+        Command::Authorized { by: Box::new(caller.clone()), command: Box::new(self) }
     }
 
     /// The namespace in which the names of this command are looked up. That of a submission is in
@@ -309,7 +334,8 @@ impl Command {
         match self {
             Command::LeaderUp(ruleset) => ruleset.level,
             Command::TestOnly => TEST_LEVEL,
-            _ => 1,
+            Command::Authorized { command, .. } => command.level(),
+            _ => LEVEL_MIN,
         }
     }
 
@@ -331,6 +357,9 @@ impl Command {
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::Archived { runs, .. } => runs.len() * size_of::<RunNo>(),
+                Command::Authorized { by, command } => {
+                    by.grants.namespaces.len() * FIXED_BYTES + command.estimated_size()
+                }
                 Command::Member(change) => change.encoded_size(),
                 Command::SetPool { name, .. } => name.len(),
                 Command::Pipeline { name, change, .. } => name.len() + change.encoded_size(),

@@ -194,9 +194,9 @@ impl Leadership {
         self.leader.on_applied(index, effects, state, &mut self.outputs);
     }
 
-    pub fn running_trials(&self, boot: BootTime) -> RunningTrials {
+    pub fn running_trials(&self, boot: BootTime, state: &State) -> RunningTrials {
         let now = self.clock.map_or(LogTime(0), |mut clock| clock.now(boot));
-        let mut running = self.leader.running_trials();
+        let mut running = self.leader.running_trials(state);
         running.now = now;
         running
     }

@@ -342,7 +342,7 @@ impl<T, L> Member<T, L> {
     /// The leased attempts that have started; only a leader knows them.
     pub fn running_trials(&self) -> RunningTrials {
         let Some(leadership) = &self.leadership else { return RunningTrials::default() };
-        let mut running = leadership.running_trials(self.now.boot);
+        let mut running = leadership.running_trials(self.now.boot, &self.state);
         running.assume_running(&self.state);
         running
     }

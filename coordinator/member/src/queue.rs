@@ -168,7 +168,10 @@ mod tests {
         commands.extend([record(), Command::Continue, Command::TestOnly, record()]);
         let mut queue = queue(commands);
         assert_eq!(take_batch(&mut queue).last(), Some(&fitting));
-        assert_eq!(queue.remove_unsupported(dagmar_common::rule_level::LEVEL), [fitting + 2, fitting + 3]);
+        assert_eq!(
+            queue.remove_unsupported(dagmar_common::rule_level::LEVEL),
+            [fitting + 2, fitting + 3]
+        );
     }
 
     #[test]

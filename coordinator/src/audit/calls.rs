@@ -86,8 +86,9 @@ async fn serve_audited(
     request: Request,
     next: Next,
 ) -> Response {
+    let authorization = Caller::of(request.extensions()).authorization();
     let request = read_details(request, &mut record).await;
-    let scope = AuditScope::new(record);
+    let scope = AuditScope::new(record, authorization);
     let response = match request {
         Some(request) => scope.run(next.run(request)).await,
         None => reject(Code::Usage, "the request is incomplete, malformed or too large"),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
-use dagmar_common::member::{Grants, MemberId, Role, WorkerBounds};
+use dagmar_common::member::{Grants, MemberId, MemberName, Role, WorkerBounds};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_coordinator_core::members::Administrator;
+use dagmar_coordinator_core::members::{Access, Administrator, Authorization, Principal};
 use dagmar_daemon::user;
 use tonic::Extensions;
 
@@ -48,6 +48,11 @@ pub struct Identity {
 pub struct ClientAddress(pub SocketAddr);
 
 impl Identity {
+    pub(super) fn with_access(access: Access, role: Role, credential: Credential) -> Identity {
+        let Access { member, name, grants, bounds } = access;
+        Identity { name, id: member, role, grants, role_everywhere: None, bounds, credential }
+    }
+
     /// A caller without a row, which has its role in the default scope.
     pub fn unlisted(name: &str, role: Role, credential: Credential) -> Identity {
         let (name, grants) = (name.to_owned(), Grants::new(role, &role.default_scope()));
@@ -81,6 +86,25 @@ impl Caller {
             Caller::Anonymous => (None, Grants::default()),
         };
         Administrator { id, name: self.submitter().name, grants }
+    }
+
+    /// What `apply` must confirm before it makes a change for this caller. None if no admin can
+    /// take the caller's access away.
+    pub fn authorization(&self) -> Option<Authorization> {
+        let Caller::Member(member) = self else { return None };
+        let principal = match &member.credential {
+            Credential::Certificate { holder, .. } => Principal::Certificate(holder.clone()),
+            Credential::ApiToken { id, .. } => Principal::ApiToken(*id),
+            Credential::None | Credential::LocalToken | Credential::LocalUrl => return None,
+        };
+        Some(Authorization { principal, grants: member.grants.clone() })
+    }
+
+    pub fn certificate(&self) -> Option<&MemberName> {
+        match self.credential() {
+            Credential::Certificate { holder, .. } => Some(holder),
+            _ => None,
+        }
     }
 
     pub fn credential(&self) -> &Credential {

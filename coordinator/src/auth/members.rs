@@ -231,6 +231,10 @@ pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
         .with_detail("their member was removed, or the cluster was restored from an older backup"),
         MemberRefusal::CallerRevoked => invalid("you were removed from this cluster"),
         MemberRefusal::TokenRevoked => invalid("the token was revoked"),
+        MemberRefusal::RolesChanged => {
+            Error::new(Code::Forbidden, "you lost a role while this request was being served")
+                .with_help("try again, if your remaining roles allow it")
+        }
         MemberRefusal::TokenUsedUp => invalid("the token has already been used"),
         MemberRefusal::NotFound(name) => {
             Error::new(Code::NotFound, format!("member or token {} not found", sanitize(&name)))

@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::member::{Grants, MemberName, Role, WorkerBounds};
+use dagmar_common::member::{Grants, MemberName, Role};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::members::{
-    MemberKind, MemberRefusal, MemberRow, MemberTable, TokenKind,
-};
+use dagmar_coordinator_core::members::{MemberRefusal, MemberTable, Principal};
 
 use super::authority::check_client_name;
 use super::caller::{Caller, Identity};
@@ -78,15 +76,22 @@ impl AccessView {
             {
                 return Err(expired_error(*expires_at, now));
             }
-            Credential::Certificate { holder, .. } => self.certified(holder, credential)?,
+            Credential::Certificate { holder, .. } => {
+                // An external CA may have signed a name that could not be revoked.
+                if !holder.role.is_for_machines() {
+                    check_client_name(&holder.name)
+                        .map_err(|error| Error { code: Code::Forbidden, ..error })?;
+                }
+                let access = self.members.certificate_access(holder).map_err(refusal_error)?;
+                Identity::with_access(access, holder.role, credential.clone())
+            }
             Credential::ApiToken { id, .. } => {
-                let (token, member) = self.members.valid_token(*id).map_err(refusal_error)?;
-                let grants = match &token.kind {
-                    TokenKind::Session(grants) => grants.clone(),
-                    TokenKind::Api | TokenKind::Join { .. } => member.grants.clone(),
-                };
-                let unlisted = Identity::unlisted(&member.name, Role::Viewer, credential.clone());
-                Identity { id: Some(member.id), grants, ..unlisted }
+                let access = self.members.access_of(&Principal::ApiToken(*id));
+                Identity::with_access(
+                    access.map_err(refusal_error)?,
+                    Role::Viewer,
+                    credential.clone(),
+                )
             }
         };
         if !identity.role.is_for_machines() {
@@ -115,43 +120,7 @@ impl AccessView {
 
     /// Whether the holder of a certificate is known to be revoked.
     pub fn is_revoked(&self, holder: &MemberName) -> bool {
-        self.row_of(holder) == Err(MemberRefusal::CallerRevoked)
-    }
-
-    fn certified(&self, holder: &MemberName, credential: &Credential) -> Result<Identity, Error> {
-        // An external CA may have signed a name that could not be revoked.
-        if !holder.role.is_for_machines() {
-            check_client_name(&holder.name)
-                .map_err(|error| Error { code: Code::Forbidden, ..error })?;
-        }
-        let unlisted = Identity::unlisted(&holder.name, holder.role, credential.clone());
-        let Some(row) = self.row_of(holder).map_err(refusal_error)? else { return Ok(unlisted) };
-        let (grants, bounds) = match &row.kind {
-            MemberKind::Fleet(bounds) => (Grants::default(), bounds.clone()),
-            // The CA has changed the role, which overrides what admins have granted.
-            MemberKind::External(role) if *role != holder.role => {
-                (unlisted.grants, unlisted.bounds)
-            }
-            _ => (row.grants.clone(), WorkerBounds::default()),
-        };
-        Ok(Identity { id: Some(row.id), grants, bounds, ..unlisted })
-    }
-
-    /// None for coordinators, and for a certificate of an external CA that is not registered yet.
-    fn row_of(&self, holder: &MemberName) -> Result<Option<&MemberRow>, MemberRefusal> {
-        if holder.worker_id().is_some_and(|worker| self.members.is_worker_revoked(worker)) {
-            return Err(MemberRefusal::CallerRevoked);
-        }
-        let id = match holder.id {
-            _ if holder.role == Role::Peer => return Ok(None),
-            Some(id) => id,
-            None => match self.members.named(&holder.name) {
-                None => return Ok(None),
-                Some(MemberRow { id, kind: MemberKind::External(_), .. }) => *id,
-                Some(_) => return Err(MemberRefusal::NameConflict(holder.name.clone())),
-            },
-        };
-        self.members.valid_member(id).map(Some)
+        self.members.certificate_access(holder) == Err(MemberRefusal::CallerRevoked)
     }
 }
 

@@ -6,6 +6,7 @@
 mod cache_entries;
 mod checkpoint_files;
 mod deletion_lock;
+mod leases;
 mod partial_blobs;
 
 use std::fs::File;
@@ -58,7 +59,7 @@ pub struct ClusterBlobs {
     /// For callers on other threads.
     runtime: Handle,
     deletion_lock: Arc<deletion_lock::DeletionLock>,
-    /// Knows who holds which lease. Without it, nobody may write a cache entry.
+    /// Knows who holds which lease. Without it, nobody may write a cache entry or a checkpoint.
     driver: Option<NamespaceHandle>,
 }
 
@@ -353,7 +354,14 @@ impl BlobService for ClusterBlobs {
         &self,
         request: Request<v1::PutCheckpointRequest>,
     ) -> Result<Response<v1::PutCheckpointResponse>, Status> {
+        let caller = Caller::of(request.extensions());
         let v1::PutCheckpointRequest { key, fence, digest, run_id } = request.into_inner();
+        let run = self.leased_run(caller, Fence(fence)).await.map_err(|error| to_status(&error))?;
+        if run.as_str() != run_id {
+            let error = Error::new(Code::Usage, format!("lease {fence} belongs to another run"));
+            return Err(to_status(&error));
+        }
+
         let (key, listing) =
             (parse_digest(&key)?, (!digest.is_empty()).then(|| parse_digest(&digest)));
         let listing = listing.transpose()?;
@@ -376,7 +384,7 @@ impl BlobService for ClusterBlobs {
             let entry = CacheEntry::from_bytes(&entry).ok_or(MalformedMessage("cache entry"));
             parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
-        self.check_lease(&caller, Fence(fence)).map_err(|error| to_status(&error))?;
+        self.leased_run(caller, Fence(fence)).await.map_err(|error| to_status(&error))?;
         self.add_cache_entries(parsed).await.map_err(status_with_host)?;
         Ok(Response::new(v1::PutCacheEntriesResponse {}))
     }

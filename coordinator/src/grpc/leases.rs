@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::SecretLocation;
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker};
+use dagmar_common::lease::{FromWorker, Hello, PROTOCOL_VERSION, Sequenced, ToWorker};
+use dagmar_common::limits::WORKER_DESCRIPTION_BYTES_MAX;
 use dagmar_common::member::WorkerBounds;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::BootTime;
@@ -162,6 +162,9 @@ impl LeaseGrpc {
             }
             let mut message = from_worker(request).map_err(malformed_error)?;
             if let FromWorker::Hello(hello) = &mut message.message {
+                check_description(hello)?;
+                hello.certificate = caller.certificate().cloned();
+                // `apply` checks the bounds too, but cannot tell the worker what is wrong.
                 if let Caller::Member(member) = caller {
                     check_labels(&member.bounds, &hello.labels)?;
                     hello.namespaces = served_namespaces(&member.bounds, &hello.namespaces)?;
@@ -224,11 +227,20 @@ fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     }
 }
 
-/// The labels that announce a worker's secrets are not restricted.
+fn check_description(hello: &Hello) -> Result<(), Error> {
+    let bytes = hello.description_bytes();
+    if bytes <= WORKER_DESCRIPTION_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!(
+        "the name, labels, secrets and resources of this worker take {bytes} bytes, but the limit \
+         is {WORKER_DESCRIPTION_BYTES_MAX}"
+    );
+    Err(Error::new(Code::Usage, message).with_help("start the worker with fewer or shorter ones"))
+}
+
 fn check_labels(bounds: &WorkerBounds, labels: &[(String, String)]) -> Result<(), Error> {
-    let Some(allowed) = &bounds.labels else { return Ok(()) };
-    let mut chosen = labels.iter().filter(|(key, _)| SecretLocation::from_label(key).is_none());
-    let Some((key, value)) = chosen.find(|label| !allowed.contains(label)) else { return Ok(()) };
+    let Some((key, value)) = bounds.forbidden_label(labels) else { return Ok(()) };
     let label = format!("{}={}", sanitize(key), sanitize(value));
     Err(Error::new(
         Code::Forbidden,

@@ -1,4 +1,5 @@
-//! Ties the commands of an API call to its audit record, so that one entry commits both.
+//! Ties the commands of an API call to its caller and its audit record. `apply` then confirms the
+//! caller's access, and one entry commits both the change and the record.
 //!
 //! The scope is task-local instead of a parameter, so that no handler can forget to pass it on.
 
@@ -7,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::audit::AuditRecord;
 use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::members::Authorization;
 
 tokio::task_local! {
     static CURRENT: Option<AuditScope>;
@@ -18,12 +20,13 @@ pub struct AuditScope(Arc<Mutex<Call>>);
 
 struct Call {
     record: AuditRecord,
+    authorization: Option<Authorization>,
     is_committed: bool,
 }
 
 impl AuditScope {
-    pub fn new(record: AuditRecord) -> AuditScope {
-        AuditScope(Arc::new(Mutex::new(Call { record, is_committed: false })))
+    pub fn new(record: AuditRecord, authorization: Option<Authorization>) -> AuditScope {
+        AuditScope(Arc::new(Mutex::new(Call { record, authorization, is_committed: false })))
     }
 
     pub fn current() -> Option<AuditScope> {
@@ -67,6 +70,13 @@ impl AuditScope {
 
     pub fn is_committed(&self) -> bool {
         self.lock().is_committed
+    }
+
+    /// Makes commands depend on the caller's access.
+    pub(super) fn authorize(&self, commands: Vec<Command>) -> Vec<Command> {
+        let call = self.lock();
+        let Some(caller) = &call.authorization else { return commands };
+        commands.into_iter().map(|command| command.on_behalf_of(caller)).collect()
     }
 
     /// The command to propose right after the call's next change; None once the log has the record.

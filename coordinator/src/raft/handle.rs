@@ -221,12 +221,13 @@ impl DriverHandle {
 
     /// Proposes many commands at once, in order, so that they share entries of the log.
     /// The first change of an audited call takes the call's record along.
-    pub fn propose_all(&self, mut commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
+    pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
+        let Some(scope) = AuditScope::current() else { return self.commit(commands) };
+        let mut commands = scope.authorize(commands);
+
         let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
-        let scope = AuditScope::current().filter(|_| is_change);
-        let Some((record, scope)) = scope.and_then(|scope| Some((scope.command()?, scope))) else {
-            return self.commit(commands);
-        };
+        let record = if is_change { scope.command() } else { None };
+        let Some(record) = record else { return self.commit(commands) };
         commands.insert(1, record);
         let mut replies = self.commit(commands)?;
         if replies.remove(1) == Reply::Done {

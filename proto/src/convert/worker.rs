@@ -210,6 +210,7 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         namespaces: NamespaceSet::from_field(&hello.namespaces)
             .map_err(|_| MalformedMessage("namespaces"))?,
         held: held.collect::<Result<_, _>>()?,
+        certificate: None,
     })
 }
 

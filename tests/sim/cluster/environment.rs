@@ -8,6 +8,7 @@ use dagmar_worker_core::StopCause;
 
 use super::event_checker::EventChecker;
 use super::guarantee_checker::GuaranteeChecker;
+use super::intrusion_checker::IntrusionChecker;
 use super::network::{Endpoint, Network, NetworkMessage};
 use super::replication_checker::ReplicationChecker;
 use crate::lease_checker::LeaseChecker;
@@ -60,6 +61,8 @@ pub struct SimEnvironment {
     pub guarantee_checker: GuaranteeChecker,
     pub lease_checker: LeaseChecker,
     pub event_checker: EventChecker,
+    /// Only in simulations with an intruder.
+    pub intrusion_checker: Option<IntrusionChecker>,
     pub history: linearizability::History,
     pub counters: SimCounters,
 }
@@ -79,6 +82,7 @@ impl SimEnvironment {
             guarantee_checker: GuaranteeChecker::default(),
             lease_checker: LeaseChecker::default(),
             event_checker: EventChecker::default(),
+            intrusion_checker: None,
             history: linearizability::History::default(),
             counters: SimCounters::default(),
         }

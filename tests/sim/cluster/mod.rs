@@ -11,6 +11,8 @@ mod environment;
 mod event_checker;
 mod faults;
 mod guarantee_checker;
+mod intruder;
+mod intrusion_checker;
 mod machine;
 mod network;
 mod node;
@@ -35,7 +37,7 @@ use self::simulation::Simulation;
 use crate::random::Random;
 use crate::regression_seeds;
 
-/// A simulation is about ten times slower without optimisation, so only CI runs more seeds.
+/// A simulation is about ten times slower without optimisation, so only `.ci/extended` runs more.
 const DEFAULT_SEEDS: u64 = 1;
 /// With this many seeds, every common event occurs.
 const ALL_COMMON_SEEDS: u64 = 24;
@@ -102,6 +104,14 @@ fn invariants_hold_for_many_seeds() {
     }
 }
 
+#[test]
+fn a_malicious_worker_changes_nothing() {
+    let mut sim = (0..).map(Simulation::new).find(Simulation::has_intruder).expect("some have one");
+    sim.run(Span::from_secs(30));
+    let checker = sim.env.intrusion_checker.expect("it watches the intruder");
+    assert!(checker.forged_outcomes > 0, "the intruder has never hit a live lease");
+}
+
 #[derive(Default)]
 struct Statistics {
     /// CPU time, in seconds.
@@ -137,6 +147,7 @@ struct Statistics {
     outcomes: u64,
     at_most_once_starts: u64,
     aborted_stages: u64,
+    forged_outcomes: u64,
     crashes_by_point: [u64; CRASH_POINTS.len()],
 }
 
@@ -175,6 +186,9 @@ impl Statistics {
         self.outcomes += env.lease_checker.outcomes;
         self.at_most_once_starts += counters.at_most_once_starts;
         self.aborted_stages += counters.aborted_stages;
+        if let Some(checker) = &env.intrusion_checker {
+            self.forged_outcomes += checker.forged_outcomes;
+        }
         for node in nodes {
             let crashes_by_point = node.machine.crash_plan.crashes;
             self.crashes_by_point
@@ -225,6 +239,7 @@ impl Statistics {
              {compared_states} states compared with the reference",
             self.at_most_once_starts, self.aborted_stages
         );
+        println!("{} forged outcomes for live leases were refused", self.forged_outcomes);
         for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
             println!("{count:>8} crashes at {point:?}");
         }
@@ -241,7 +256,7 @@ impl Statistics {
             self.downlevel_entries,
         ];
         let workers = [self.clones, self.rejoins, self.drained, self.removed, self.aborted_stages];
-        let rare = [&replicas[..], &workers, &[self.retried]].concat();
+        let rare = [&replicas[..], &workers, &[self.retried, self.forged_outcomes]].concat();
         assert!(rare.iter().all(|occurrences| *occurrences > 0), "{rare:?}");
         assert!(self.regained_leases > 0 || seeds < ALL_RARE_SEEDS, "no worker regained a lease");
         for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {

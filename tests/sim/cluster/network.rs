@@ -21,7 +21,7 @@ pub enum Endpoint {
 }
 
 /// An upper bound on the number of endpoints of any kind.
-const ENDPOINTS_MAX: usize = 16;
+pub const ENDPOINTS_MAX: usize = 16;
 
 /// One process of one replica. Messages addressed to it are not delivered to a later process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

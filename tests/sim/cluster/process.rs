@@ -25,7 +25,7 @@ use super::network::{ClientRequest, ClientResponse, Endpoint, NetworkMessage, Pr
 use super::replication_checker::check_invariants;
 use crate::disk::{Chunks, Crash, DiskEvent};
 use crate::leader_checker::LeaderChecker;
-use crate::lease_checker::LeaseChecker;
+use crate::lease_checker::{Entry, LeaseChecker};
 
 /// A worker that is silent for this long is declared lost.
 pub const LOST_AFTER: Span = Span::from_secs(60);
@@ -474,7 +474,13 @@ impl ReplicaProcess {
             env.counters.downlevel_entries +=
                 u64::from(is_old && env.levels[machine.index] == TEST_LEVEL);
             env.lease_checker.on_replies(&batch, replies);
-            env.lease_checker.on_applied(&crate::lease_checker::Entry { batch: &batch, effects });
+            if let Some(checker) = &mut env.intrusion_checker {
+                let state = self.member.state();
+                let (batch, effects) = checker.on_applied(entry.position, &batch, effects, state);
+                env.lease_checker.on_applied(&Entry { batch: &batch, effects: &effects });
+            } else {
+                env.lease_checker.on_applied(&Entry { batch: &batch, effects });
+            }
             env.event_checker.on_applied(&batch, replies, effects);
             for effect in effects {
                 if let Effect::Start { worker, fence } = effect

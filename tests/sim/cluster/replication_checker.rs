@@ -173,6 +173,10 @@ impl ReplicationChecker {
         self.hashes = self.hashes.split_off(&index);
     }
 
+    pub fn last_fence(&self) -> Fence {
+        self.last_fence
+    }
+
     pub fn last_index(&self) -> LogIndex {
         self.last_index
     }
@@ -201,7 +205,7 @@ pub fn check_invariants(state: &State) {
     }
 }
 
-fn state_hash(state: &FrozenState) -> Digest {
+pub fn state_hash(state: &FrozenState) -> Digest {
     state.write(&mut |_| Ok(())).expect("discarding chunks cannot fail")
 }
 

@@ -9,6 +9,8 @@ use super::clients::{Client, ResponseCounters};
 use super::deployments::DeployedWorkload;
 use super::environment::SimEnvironment;
 use super::faults::FaultProfile;
+use super::intruder::{INTRUDER_MACHINE, Intruder};
+use super::intrusion_checker::IntrusionChecker;
 use super::network::{Endpoint, InFlightMessage, NetworkMessage};
 use super::node::Node;
 use super::operator::Operator;
@@ -28,6 +30,8 @@ const QUIESCENCE_POLL_INTERVAL: Span = Span::from_millis(100);
 const SITE_OUTAGE_ONE_IN: u64 = 11;
 /// In one in this many simulations, steps have files that are staged before and stored after them.
 const FILES_ONE_IN: u64 = 4;
+/// One in this many simulations with separate workers has a malicious one.
+const INTRUDER_ONE_IN: u64 = 3;
 /// This many steps without time advancing indicate a busy loop.
 const BUSY_LOOP_STEPS: u32 = 2_000;
 
@@ -35,6 +39,7 @@ pub struct Simulation {
     pub env: SimEnvironment,
     pub nodes: Vec<Node>,
     pub workers: Vec<WorkerMachine>,
+    intruder: Option<Intruder>,
     pub clients: Vec<Client>,
     pub response_counters: ResponseCounters,
     graphs: GraphPool,
@@ -83,10 +88,15 @@ impl Simulation {
         let clients = 2 + random.below(3);
         let think_time_millis = random.pick(&[30, 60, 120, 240]);
         let fault_profile = FaultProfile::draw(&mut random);
+
+        let has_intruder = !has_local_worker && seed % INTRUDER_ONE_IN == 2;
+        let mut env = SimEnvironment::new(voters, random);
+        env.intrusion_checker = has_intruder.then(IntrusionChecker::default);
         Simulation {
-            env: SimEnvironment::new(voters, random),
+            env,
             nodes,
             workers,
+            intruder: has_intruder.then(|| Intruder::new(seed)),
             clients: (0..clients).map(|index| Client::new(index, think_time_millis)).collect(),
             response_counters: ResponseCounters::default(),
             graphs: GraphPool::default(),
@@ -100,6 +110,10 @@ impl Simulation {
             drops_responses: false,
             stalled_steps: 0,
         }
+    }
+
+    pub fn has_intruder(&self) -> bool {
+        self.intruder.is_some()
     }
 
     pub fn verbose(mut self) -> Self {
@@ -167,6 +181,9 @@ impl Simulation {
         }
         self.env.guarantee_checker.finish(&self.env.replication_checker.state);
         self.env.history.assert_linearizable();
+        if let Some(checker) = &mut self.env.intrusion_checker {
+            checker.finish(&mut self.env.replication_checker.state);
+        }
         if let Some(deployed) = &self.deployed {
             self.env.event_checker.finish(deployed.final_time());
         }
@@ -221,6 +238,9 @@ impl Simulation {
                 machine.step(&mut self.nodes, &mut self.env);
             }
         }
+        if let Some(intruder) = &mut self.intruder {
+            intruder.step(&mut self.nodes, &mut self.env);
+        }
         let exclusive_processes =
             self.workers.iter().flat_map(|machine| machine.worker.executor.exclusive_trials());
         self.env.lease_checker.check_exclusive(exclusive_processes);
@@ -242,6 +262,7 @@ impl Simulation {
         let wakes = events.into_iter().flatten();
         let wakes = wakes.chain(self.nodes.iter().map(|node| node.next_wake));
         let wakes = wakes.chain(self.workers.iter().map(|machine| machine.next_wake));
+        let wakes = wakes.chain(self.intruder.as_ref().map(|intruder| intruder.next_wake));
         let wakes = wakes.chain(self.clients.iter().map(Client::wakes_at));
         let wakes = wakes.chain(self.deployed.as_ref().map(DeployedWorkload::wakes_at));
         wakes.fold(BootTime(u64::MAX), BootTime::min)
@@ -289,6 +310,7 @@ impl Simulation {
             for _ in 0..self.env.draw_batch_size() {
                 match to {
                     Endpoint::Node(index) => self.deliver_to_leader(index, stream),
+                    Endpoint::Worker(INTRUDER_MACHINE) => self.deliver_to_intruder(stream),
                     Endpoint::Worker(index) => self.deliver_to_worker(index, stream),
                     Endpoint::Client(_) => {}
                 }
@@ -324,6 +346,18 @@ impl Simulation {
         }
     }
 
+    fn deliver_to_intruder(&mut self, number: StreamNo) {
+        let stream = self.env.stream(number).filter(|stream| stream.has_for_worker());
+        let Some((intruder, stream)) = self.intruder.as_mut().zip(stream) else { return };
+        match stream.to_worker.pop_front() {
+            Some(message) => intruder.on_message(number, &message.message),
+            None => {
+                self.env.close_worker_end(number, Span(0));
+                intruder.on_disconnect(number);
+            }
+        }
+    }
+
     /// Ends all faults. One worker may stay down permanently.
     fn end_faults(&mut self) {
         self.faults_stopped = true;
@@ -331,6 +365,9 @@ impl Simulation {
         self.env.log(|| "-- faults stop --".into());
         self.env.network.heal();
         self.operator.end_faults(now);
+        if let Some(intruder) = &mut self.intruder {
+            intruder.leave(&mut self.env);
+        }
         for node in &mut self.nodes {
             node.machine.crash_plan.disarm();
             node.machine.disk.extra_latency = Span(0);

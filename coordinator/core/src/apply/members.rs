@@ -2,17 +2,32 @@
 
 use std::sync::Arc;
 
-use crate::effect::{Refusal, Reply};
+use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::members::{MemberChange, MemberRefusal};
 use crate::rules::EntryContext;
 use crate::state::State;
 
 impl State {
-    pub(super) fn on_member_change(&mut self, entry: EntryContext, change: MemberChange) -> Reply {
+    pub(super) fn on_member_change(
+        &mut self,
+        entry: EntryContext,
+        change: MemberChange,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        let is_revocation =
+            matches!(change, MemberChange::Revoke { .. } | MemberChange::RevokeWorker { .. });
         let applied = self.resolve_references(change).and_then(|change| {
             Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
         });
-        applied.map_or_else(|refusal| Reply::Refused(Refusal::Member(refusal)), |()| Reply::Done)
+        if let Err(refusal) = applied {
+            return Reply::Refused(Refusal::Member(refusal));
+        }
+
+        if is_revocation {
+            self.remove_revoked_workers(entry, units, out);
+        }
+        Reply::Done
     }
 
     /// Checks the namespaces that a change names, and translates a worker's id in this cluster to

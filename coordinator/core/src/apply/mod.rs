@@ -100,6 +100,7 @@ impl State {
                 self.on_pause(entry, &namespace, request, &run, by, out)
             }
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
+            Command::Hello(hello) if !self.admits(&hello) => Reply::Dropped,
             Command::Hello(hello) => {
                 self.scheduler.pools.are_external |= hello.enforces_pools;
                 self.on_hello(entry, hello, out)
@@ -142,7 +143,11 @@ impl State {
             Command::Pipeline { namespace, name, change } => {
                 self.on_pipeline_change(entry, &namespace, &name, *change)
             }
-            Command::Member(change) => self.on_member_change(entry, *change),
+            Command::Member(change) => self.on_member_change(entry, *change, units, out),
+            Command::Authorized { by, command } => match self.members.confirm(&by) {
+                Ok(()) => self.apply_command(entry, *command, units, out),
+                Err(refusal) => Reply::Refused(Refusal::Member(refusal)),
+            },
             Command::AlertDone { number } => {
                 self.alerts.remove(number);
                 Reply::Done

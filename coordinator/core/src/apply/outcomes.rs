@@ -29,8 +29,8 @@ impl State {
         Reply::Done
     }
 
-    /// Records the outcome if its fence is the latest of a trial without an outcome. An outcome
-    /// that is recorded already is acknowledged again.
+    /// Records the outcome if its fence is the latest of a trial without an outcome, and was granted
+    /// to this worker. An outcome that is recorded already is acknowledged again.
     fn on_outcome(
         &mut self,
         entry: EntryContext,
@@ -39,7 +39,7 @@ impl State {
         out: &mut ApplyOutput,
     ) {
         let (fence, digest) = (outcome.fence, outcome.digest());
-        let Some(lease) = self.leases.get(fence).cloned() else {
+        let Some(lease) = self.own_lease(worker, fence).cloned() else {
             out.effects.push(if self.leases.is_recorded(fence, digest) {
                 Effect::Recorded { worker, fence }
             } else {

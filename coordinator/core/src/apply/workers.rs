@@ -46,6 +46,15 @@ impl State {
         Reply::Done
     }
 
+    /// Whether the certificate is this worker's, is still valid, and allows what the hello claims.
+    pub(super) fn admits(&self, hello: &WorkerHello) -> bool {
+        let Some(certificate) = &hello.certificate else { return true };
+        let Ok(access) = self.members.certificate_access(certificate) else { return false };
+        certificate.worker_id() == Some(self.scoped_worker_id(hello.worker))
+            && access.bounds.allows_namespaces(&hello.namespaces)
+            && access.bounds.forbidden_label(&hello.labels).is_none()
+    }
+
     /// Registers an incarnation. A newer one ends the leases that it does not list.
     pub(super) fn on_hello(
         &mut self,
@@ -73,6 +82,7 @@ impl State {
         row.enforcement = hello.enforcement;
         row.namespaces = hello.namespaces;
         row.protocol_version = hello.protocol_version;
+        row.certificate = hello.certificate;
         let previous = row.terminates_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
         for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
@@ -145,6 +155,7 @@ impl State {
             enforcement: Enforcement::None,
             namespaces: NamespaceSet::All,
             protocol_version: 0,
+            certificate: None,
             resources: Arc::default(),
             used_resources: BTreeMap::new(),
         });
@@ -269,6 +280,25 @@ impl State {
             self.remove_worker(entry, worker, units, out);
         }
         Reply::Done
+    }
+
+    /// Removes the workers whose certificates no longer count, so that from this entry on they get
+    /// no lease and record no outcome.
+    pub(super) fn remove_revoked_workers(
+        &mut self,
+        entry: EntryContext,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) {
+        for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
+            let row = self.workers.get(worker);
+            let Some(certificate) = &row.certificate else { continue };
+            if row.readiness != Readiness::Removed
+                && self.members.certificate_access(certificate).is_err()
+            {
+                self.remove_worker(entry, worker, units, out);
+            }
+        }
     }
 
     fn remove_worker(

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::ids::{Fence, StreamNo, WorkerNo};
 use dagmar_common::lease::{HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, ToWorker};
+use dagmar_common::limits::{WORKER_FENCES_MAX, WORKER_STREAMS_MAX};
 
 use super::quorum::Urgency;
 use super::session::{Established, PendingHello, SessionPhase};
@@ -29,15 +30,21 @@ impl Leader {
                 self.close(other, CloseReason::Superseded, out);
             }
         }
+
+        let streams = &mut self.workers.entry(hello.worker).or_default().streams;
+        if streams.len() >= WORKER_STREAMS_MAX || hello.held.len() > WORKER_FENCES_MAX {
+            self.close(stream, CloseReason::LimitExceeded, out);
+            return;
+        }
+
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        self.workers.entry(hello.worker).or_default().streams.push(stream);
-        let round = self.rounds.request(Urgency::Now);
-        let (is_proposed, backlog) = (false, Vec::new());
+        streams.push(stream);
         session.phase = SessionPhase::HelloReceived(Box::new(PendingHello {
             hello,
-            round,
-            is_proposed,
-            backlog,
+            round: self.rounds.request(Urgency::Now),
+            is_proposed: false,
+            backlog: Vec::new(),
+            backlog_bytes: 0,
         }));
         self.pending_hellos.insert(stream);
     }
@@ -212,5 +219,6 @@ fn hello_command(hello: &Hello) -> Command {
         lost_after: hello.lost_after,
         unhealthy_reason: hello.unhealthy_reason,
         enforces_pools: false,
+        certificate: hello.certificate,
     })
 }

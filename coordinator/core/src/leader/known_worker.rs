@@ -13,6 +13,8 @@ use crate::query::RunningTrials;
 pub(crate) struct KnownWorker {
     /// Commands about this worker that are proposed and not applied.
     pub proposed: u32,
+    /// Their estimated size.
+    pub proposed_bytes: usize,
     /// Those among them that may end its readiness.
     pub ending_readiness: u32,
     /// Streams with a hello, answered or not; the newest last.
@@ -48,6 +50,7 @@ pub(crate) fn affected_worker(command: &Command) -> Option<(WorkerId, bool)> {
         Command::WorkerReady { worker, .. }
         | Command::Outcomes { worker, .. }
         | Command::Returned { worker, .. } => Some((*worker, false)),
+        Command::Authorized { command, .. } => affected_worker(command),
         _ => None,
     }
 }

@@ -18,9 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{
-    FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced, ToWorker,
+    FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced, StartedTrial,
+    ToWorker,
 };
-use dagmar_common::limits::{ENTRY_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX};
+use dagmar_common::limits::{
+    ENTRY_BYTES_MAX, HELLO_BACKLOG_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX,
+    WORKER_FENCES_MAX, WORKER_REPORTS_BYTES_MAX,
+};
 use dagmar_common::time::{BootTime, LogTime, Span};
 use known_worker::KnownWorker;
 use quorum::{QuorumRounds, Urgency};
@@ -90,7 +94,7 @@ pub enum CloseReason {
     /// ready.
     NotReady,
     Silent,
-    /// An outcome is too large, or too many messages follow an unanswered hello.
+    /// The worker has exceeded a limit on what the leader keeps for it.
     LimitExceeded,
     /// The state refused the worker's hello.
     HelloRejected,
@@ -198,6 +202,7 @@ impl Leader {
         if let Some((worker, ends_readiness)) = known_worker::affected_worker(command) {
             let known_worker = self.workers.entry(worker).or_default();
             known_worker.proposed += 1;
+            known_worker.proposed_bytes += command.estimated_size();
             known_worker.ending_readiness += u32::from(ends_readiness);
         }
     }
@@ -224,11 +229,15 @@ impl Leader {
         self.process_pending(state, out);
     }
 
-    /// The leased trials that are running, as far as workers have reported.
-    pub fn running_trials(&self) -> RunningTrials {
+    /// The leased trials that are running, as far as their own workers have reported.
+    pub fn running_trials(&self, state: &impl StateView) -> RunningTrials {
         let mut running = RunningTrials::default();
-        self.sessions.values().for_each(|session| session.add_running(&mut running));
-        self.workers.values().for_each(|known_worker| running.extend(&known_worker.running));
+        for session in self.sessions.values() {
+            session.add_running(&mut running, state);
+        }
+        for (worker, known_worker) in &self.workers {
+            running.extend_own(&known_worker.running, |fence| state.is_own_lease(*worker, fence));
+        }
         running
     }
 
@@ -286,10 +295,19 @@ impl Leader {
             return;
         }
         if let SessionPhase::HelloReceived(pending) = &mut session.phase {
+            pending.backlog_bytes += message.message.bytes();
             pending.backlog.push(message);
-            if pending.backlog.len() > HELLO_BACKLOG_MAX {
+            if pending.backlog.len() > HELLO_BACKLOG_MAX
+                || pending.backlog_bytes > HELLO_BACKLOG_BYTES_MAX
+            {
                 self.close(stream, CloseReason::LimitExceeded, out);
             }
+            return;
+        }
+
+        let known_worker = session.worker().and_then(|(worker, _)| self.workers.get(&worker));
+        if known_worker.is_some_and(|known| known.proposed_bytes > WORKER_REPORTS_BYTES_MAX) {
+            self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
         self.handle_message(stream, message, state, out);
@@ -304,19 +322,29 @@ impl Leader {
     ) {
         match message.message {
             FromWorker::Hello(hello) => self.on_hello(stream, *hello, out),
-            FromWorker::Started(started) => {
-                if let Some(session) = self.sessions.get_mut(&stream) {
-                    started.iter().for_each(|trial| {
-                        session.mark_started(trial.fence, Some(trial.started_at))
-                    });
-                }
-            }
+            FromWorker::Started(started) => self.on_started(stream, &started, out),
             FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes, out),
             FromWorker::Returned(returned) => self.on_returned(stream, returned),
             FromWorker::Idle(function) => self.on_idle(stream, function, state),
             FromWorker::Heartbeat(heartbeat) => {
                 self.on_heartbeat(stream, message.sequence, &heartbeat, state, out);
             }
+        }
+    }
+
+    fn on_started(
+        &mut self,
+        stream: StreamNo,
+        started: &[StartedTrial],
+        out: &mut Vec<LeaderOutput>,
+    ) {
+        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        if session.started_count() + started.len() > WORKER_FENCES_MAX {
+            self.close(stream, CloseReason::LimitExceeded, out);
+            return;
+        }
+        for trial in started {
+            session.mark_started(trial.fence, Some(trial.started_at));
         }
     }
 
@@ -407,9 +435,9 @@ impl Leader {
 
     /// Performs all pending work; each step visits the streams in order.
     fn process_pending(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        self.propose_reports(state, out);
+        self.propose_reports(out);
         self.respond_to_hellos(state, out);
-        self.propose_reports(state, out);
+        self.propose_reports(out);
         self.propose_ready(out);
         // A quorum can confirm a leader only after an entry of its own term is committed.
         if self.is_up
@@ -426,13 +454,12 @@ impl Leader {
         }
     }
 
-    /// Proposes all that the workers reported in this turn, in as few commands as fit.
-    fn propose_reports(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+    /// Proposes all that the workers reported in this turn, in as few commands as fit. Only `apply`
+    /// can tell whose lease a fence is: it may be granted by an entry that is still on its way.
+    fn propose_reports(&mut self, out: &mut Vec<LeaderOutput>) {
         for worker in std::mem::take(&mut self.workers_with_reports) {
             let Some(known_worker) = self.workers.get_mut(&worker) else { continue };
-            let mut outcomes = std::mem::take(&mut known_worker.outcomes);
-            // Outcomes for another worker's leases are forged, and get no answer.
-            outcomes.retain(|outcome| !state.is_leased_to_another(outcome.fence, worker));
+            let outcomes = std::mem::take(&mut known_worker.outcomes);
             let returned = std::mem::take(&mut known_worker.returned);
             let incarnation = known_worker.returned_by;
             for outcomes in split_reports(outcomes, Outcome::bytes) {
@@ -457,6 +484,8 @@ impl Leader {
         let Some((worker, ends_readiness)) = known_worker::affected_worker(command) else { return };
         let Some(known_worker) = self.workers.get_mut(&worker) else { return };
         known_worker.proposed = known_worker.proposed.saturating_sub(1);
+        known_worker.proposed_bytes =
+            known_worker.proposed_bytes.saturating_sub(command.estimated_size());
         known_worker.ending_readiness =
             known_worker.ending_readiness.saturating_sub(u32::from(ends_readiness));
         let fences: &mut dyn Iterator<Item = _> = match command {

@@ -6,7 +6,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartTrial, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
-use super::LeaderOutput;
+use super::{LeaderOutput, StateView};
 use crate::query;
 
 #[derive(Debug)]
@@ -41,6 +41,7 @@ pub(crate) struct PendingHello {
     pub is_proposed: bool,
     /// Messages that followed the hello; they are processed once it is answered.
     pub backlog: Vec<Sequenced<FromWorker>>,
+    pub backlog_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -121,9 +122,16 @@ impl WorkerSession {
 
     /// Adds the trials to show as running. Reported ones are included until their end is in the
     /// log; otherwise the step would briefly appear to be waiting.
-    pub fn add_running(&self, running: &mut query::RunningTrials) {
-        running.extend(&self.running);
-        running.extend(&self.unacknowledged);
+    pub fn add_running(&self, running: &mut query::RunningTrials, state: &impl StateView) {
+        let Some(established) = self.established() else { return };
+        let is_own = |fence| state.is_own_lease(established.worker, fence);
+        running.extend_own(&self.running, is_own);
+        running.extend_own(&self.unacknowledged, is_own);
+    }
+
+    /// The number of trials that the worker has reported as started, and whose end is not recorded.
+    pub fn started_count(&self) -> usize {
+        self.running.len() + self.unacknowledged.len()
     }
 
     pub fn mark_reported(&mut self, fence: Fence) {

@@ -23,9 +23,8 @@ pub trait StateView {
     /// The live lease of this fence.
     fn lease(&self, fence: Fence) -> Option<LeaseInfo>;
 
-    /// Whether another worker got the lease of this fence, also if it was lost since. False once
-    /// the trial has another lease or an outcome.
-    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool;
+    /// Whether the worker may report on this lease, which may have expired.
+    fn is_own_lease(&self, worker: WorkerId, fence: Fence) -> bool;
 
     /// Whether the lease was taken from this worker and its trial still waits under that fence.
     fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool;
@@ -87,6 +86,7 @@ impl StateView for State {
                 && worker.enforcement == hello.enforcement
                 && *worker.namespaces == hello.namespaces
                 && worker.protocol_version == hello.protocol_version
+                && self.workers.get(worker.number).certificate == hello.certificate
                 && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
                 && worker.unhealthy_reason == hello.unhealthy_reason.as_deref()
                 && worker.resources.len() == hello.resources.len()
@@ -99,10 +99,8 @@ impl StateView for State {
         Some(LeaseInfo { worker: lease.worker, is_cancelled: lease.is_cancelled })
     }
 
-    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool {
-        let holder = self.leases.get(fence).map(|lease| self.workers.get(lease.worker).id);
-        // The upper half of a worker's id changes with each restore, but its outcomes still count.
-        holder.is_some_and(|holder| holder.0 as u64 != worker.0 as u64)
+    fn is_own_lease(&self, worker: WorkerId, fence: Fence) -> bool {
+        self.worker_no(worker).is_some_and(|worker| self.own_lease(worker, fence).is_some())
     }
 
     fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
@@ -118,8 +116,12 @@ impl StateView for State {
     }
 
     fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool {
-        let is_active = self.worker_no(worker).is_some_and(|no| !self.workers.get(no).is_draining);
-        is_active && self.may_call(function)
+        let Some(worker) = self.worker_no(worker) else { return false };
+        let Some(slot) = self.runs.slot(function.run) else { return false };
+        let row = self.workers.get(worker);
+        // The answer would otherwise tell a worker about the runs of other namespaces.
+        let is_served = row.namespaces.contains(&self.runs.get(slot).namespace);
+        is_served && !row.is_draining && self.may_call(function)
     }
 }
 

@@ -117,6 +117,8 @@ pub enum MemberRefusal {
     TooManyTokens(String),
     NamespaceFull(Namespace),
     LastRole(String),
+    /// The caller has lost a role during its call.
+    RolesChanged,
 }
 
 impl MemberChange {

@@ -4,11 +4,13 @@
 //! still count, and what they permit. So the table holds no secrets. Workers have no rows of their
 //! own, however many come and go: their certificates name a fleet.
 
+mod access;
 mod change;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use access::{Access, Authorization, Principal};
 use bincode::{Decode, Encode};
 pub use change::{Invitation, MemberChange, MemberRefusal, NewToken};
 use dagmar_common::ids::WorkerId;
@@ -142,7 +144,7 @@ impl MemberTable {
         if member.is_revoked { Err(MemberRefusal::CallerRevoked) } else { Ok(member) }
     }
 
-    pub fn is_worker_revoked(&self, worker: WorkerId) -> bool {
+    fn is_worker_revoked(&self, worker: WorkerId) -> bool {
         self.revoked_workers.contains_key(&worker)
     }
 }

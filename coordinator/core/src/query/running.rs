@@ -49,8 +49,13 @@ impl RunningTrials {
         self.trials.clear();
     }
 
-    pub fn extend(&mut self, others: &RunningTrials) {
-        self.trials.extend(&others.trials);
+    /// Adds those of a worker's reported starts for which `is_own` holds.
+    pub(crate) fn extend_own(&mut self, reported: &RunningTrials, is_own: impl Fn(Fence) -> bool) {
+        self.trials.extend(reported.trials.iter().filter(|(fence, _)| is_own(**fence)));
+    }
+
+    pub fn len(&self) -> usize {
+        self.trials.len()
     }
 
     pub fn is_empty(&self) -> bool {

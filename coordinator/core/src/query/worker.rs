@@ -9,7 +9,9 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
+use super::RunView;
 use crate::state::State;
+use crate::state::lease::LeaseRow;
 use crate::state::node::NodeFlags;
 use crate::state::worker::{Readiness, WorkerRow};
 
@@ -126,15 +128,49 @@ impl State {
         std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
     }
 
-    /// Whether a worker has a lease in the namespace. An expired one counts while its trial waits,
-    /// because its outcome is still accepted, even after a restore.
+    /// The lease with this fence, if the worker may report on it. That includes an expired lease
+    /// while its trial waits to be granted again.
+    pub(crate) fn own_lease(&self, worker: WorkerNo, fence: Fence) -> Option<&LeaseRow> {
+        self.leases.get(fence).filter(|lease| self.is_holder(worker, lease))
+    }
+
+    fn is_holder(&self, worker: WorkerNo, lease: &LeaseRow) -> bool {
+        let row = self.workers.get(worker);
+        if row.readiness == Readiness::Removed {
+            return false;
+        }
+        if lease.worker == worker {
+            return true;
+        }
+
+        // A restore removes all workers. They return under an id with the same lower half, and
+        // bring the outcomes of their old leases.
+        let grantee = self.workers.get(lease.worker);
+        grantee.readiness == Readiness::Removed
+            && grantee.id.short() == row.id.short()
+            && row.namespaces.contains(&self.runs.get(lease.slot).namespace)
+    }
+
+    /// The run to which a lease belongs, if the worker may report on that lease.
+    pub fn run_leased_to(&self, worker: WorkerNo, fence: Fence) -> Option<RunView<'_>> {
+        let lease = self.own_lease(worker, fence)?;
+        self.run(self.runs.get(lease.slot).number)
+    }
+
+    /// The run to which a lease belongs, whichever worker has it.
+    pub fn run_of_lease(&self, fence: Fence) -> Option<RunView<'_>> {
+        let lease = self.leases.get(fence)?;
+        self.run(self.runs.get(lease.slot).number)
+    }
+
+    /// Whether a worker may report on some lease in the namespace.
     pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
         // The worker's own list usually decides it.
         let live = self.leases_of(worker).filter_map(|fence| self.leases.get(fence));
         let mut leases = live.chain(self.leases.iter().map(|(_, lease)| lease));
-        let id = |worker| self.workers.get(worker).id.short();
-        leases
-            .any(|it| id(it.worker) == id(worker) && self.runs.get(it.slot).namespace == *namespace)
+        leases.any(|lease| {
+            self.is_holder(worker, lease) && self.runs.get(lease.slot).namespace == *namespace
+        })
     }
 
     /// Live leases of `exclusive` and `idempotent: false` trials.

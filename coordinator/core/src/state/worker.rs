@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{LIFETIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
+use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
@@ -57,6 +58,8 @@ pub(crate) struct WorkerRow {
     /// The namespaces whose steps the worker runs.
     pub namespaces: NamespaceSet,
     pub protocol_version: u32,
+    /// The certificate of its latest hello. The worker is removed when that is revoked.
+    pub certificate: Option<MemberName>,
     /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
+use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::pool::PoolId;
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
@@ -96,7 +97,7 @@ numbered!(EndReason {
     BindError = 23,
 });
 
-encoded!(MemberTable, MemberRefusal);
+encoded!(MemberName, MemberTable, MemberRefusal);
 encoded!(Alerts);
 encoded!(DeploymentRows, PipelineRefusal);
 
@@ -292,6 +293,7 @@ fields!(WorkerRow {
     protocol_version,
     resources,
     unhealthy_reason;
+    2: certificate;
     derived: used_resources
 });
 fields!(LeaseRow {

@@ -15,7 +15,7 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
-use dagmar_common::member::{Grants, MemberId, Role, TokenId};
+use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
@@ -37,7 +37,9 @@ use crate::deployment::{
     ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
 };
 use crate::effect::Reply;
-use crate::members::{Administrator, Invitation, KeyId, MemberChange, NewToken, SsoSubject};
+use crate::members::{
+    Administrator, Authorization, Invitation, KeyId, MemberChange, NewToken, Principal, SsoSubject,
+};
 use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
@@ -78,6 +80,10 @@ fn batch_with_all_commands() -> CommandBatch {
         Command::SetPool { namespace: Namespace::DEFAULT, name: "warehouse".into(), size: Some(4) },
         Command::TestOnly,
     ]);
+    for principal in [Principal::ApiToken(TokenId(12)), Principal::Certificate(certificate())] {
+        let grants = Grants::new(Role::Operator, &NamespaceSet::single(named("ml")));
+        commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
+    }
     CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
 }
 
@@ -335,6 +341,10 @@ fn pipeline_changes() -> Vec<PipelineChange> {
     changes
 }
 
+fn certificate() -> MemberName {
+    MemberName { cluster: "c".into(), role: Role::Worker, name: "ab".into(), id: Some(MemberId(3)) }
+}
+
 fn worker_commands() -> Vec<Command> {
     let worker = WorkerId(0x0123_4567_89ab_cdef);
     let states = [LeaseState::Queued, LeaseState::Running, LeaseState::Finished, LeaseState::Gone];
@@ -355,6 +365,7 @@ fn worker_commands() -> Vec<Command> {
         protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
         enforces_pools: false,
+        certificate: Some(certificate()),
     };
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);

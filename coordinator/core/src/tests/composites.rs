@@ -1,7 +1,8 @@
 //! Worked examples of composites: parallel branches, conditionals, loops, and `fail_fast`.
 
-use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::ids::{RequestId, RunId, Session};
 use dagmar_common::lease::TrialStatus;
+use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
@@ -74,7 +75,9 @@ fn fail_fast_cancels_a_step_whose_prefetched_lease_was_lost() {
     let run = harness.submit(&graph(&[task("first").next("p"), branches]), PARAMETERS);
     harness.succeed("first", &[]);
     assert_eq!(harness.running_paths(), ["p.x.a", "p.y.b"], "the second is prefetched");
-    harness.apply(vec![Command::RemoveWorker { worker: WORKER }]);
+    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
+    harness.time += LOST_AFTER.0;
+    harness.apply(vec![Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] }]);
     harness.fail("p.x.a");
     assert_eq!(harness.status_line(run), "first✓ p✗ p.x.a✗ p.y.b⊘");
 }

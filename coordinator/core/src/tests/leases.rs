@@ -413,7 +413,9 @@ fn an_unreserved_worker_is_available_to_all_classes() {
         slow.collect()
     };
     let end = |harness: &mut Harness, outcomes: Vec<Outcome>| {
-        harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
+        let lease = harness.state.lease(outcomes[0].fence).expect("it is live");
+        let worker = harness.state.workers.get(lease.worker).id;
+        harness.apply(vec![Command::Outcomes { worker, outcomes }]);
         harness.settle();
     };
     // Small trials are still granted; the large one waits for a minute and then reserves a worker.

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod arguments;
+mod authorization;
 mod avoidance;
 mod bounds;
 pub mod builder;

@@ -2,15 +2,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_coordinator_core::State;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{CacheEntry, ResultCache, SharedStore};
 use tokio::task::block_in_place;
 
 use super::ClusterBlobs;
-use crate::auth::caller::Caller;
 
 /// In the shared store.
 const RESULTS_DIR: &str = "results";
@@ -70,20 +68,6 @@ impl ClusterBlobs {
         }
         let salt = own()?;
         store.put_bytes(SALT_FILE, salt.0.to_vec()).await.map(|()| salt)
-    }
-
-    /// Fails unless the caller is the worker that holds a lease.
-    pub(super) fn check_lease(&self, caller: &Caller, fence: Fence) -> Result<(), Error> {
-        let holder = self.driver.as_ref().map(|driver| {
-            let holder = move |state: &State| {
-                Some(state.scoped_worker_id(state.worker(state.lease(fence)?.worker)?.id))
-            };
-            block_in_place(|| driver.cluster().read(holder))
-        });
-        if holder.transpose()?.flatten().is_some_and(|worker| caller.is_worker(worker)) {
-            return Ok(());
-        }
-        Err(Error::new(Code::Usage, format!("this worker does not hold lease {fence}")))
     }
 
     fn result_cache(&self) -> ResultCache {

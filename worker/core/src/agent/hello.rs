@@ -54,6 +54,7 @@ impl Agent {
             lost_after: identity.lost_after,
             unhealthy_reason: self.unhealthy_reason().map(str::to_owned),
             held: self.fences(),
+            certificate: None,
         }
     }
 

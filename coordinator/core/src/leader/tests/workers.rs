@@ -131,7 +131,7 @@ fn a_removed_worker_is_stale_and_not_acknowledged_from_its_proposal_on() {
     harness.assert_actions("closes 1 Superseded, 2: answer 1=Keep 2=Report, 2: stale");
     harness.send_message(2, outcomes(&[2]));
     harness.apply();
-    harness.assert_actions("proposes Outcomes 1, 2: recorded [2]");
+    harness.assert_actions("proposes Outcomes 1, 2: refused [2]");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
     let running = StartedTrial { fence: Fence(1), started_at: WallTime(5) };
     harness.send_message(1, FromWorker::Started(vec![running]));
     let running_trials = |harness: &Harness| {
-        let running = harness.leader.running_trials();
+        let running = harness.leader.running_trials(&harness.state);
         running.fences().map(|fence| (fence.0, running.started_at(fence))).collect::<Vec<_>>()
     };
     assert_eq!(running_trials(&harness), [(1, Some(WallTime(5)))]);

@@ -1,0 +1,35 @@
+//! Cache entries and checkpoints are written only under a lease.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Fence, RunId};
+use dagmar_coordinator_core::State;
+use tokio::time::timeout;
+
+use super::ClusterBlobs;
+use crate::auth::caller::Caller;
+use crate::grpc::forward::LEADER_TIMEOUT;
+
+impl ClusterBlobs {
+    /// The run of this namespace in which the caller holds the lease.
+    pub(super) async fn leased_run(&self, caller: Caller, fence: Fence) -> Result<RunId, Error> {
+        let not_held =
+            || Error::new(Code::Usage, format!("this worker does not hold lease {fence}"));
+        let driver = self.driver.as_ref().ok_or_else(not_held)?;
+        let namespace = driver.namespace().clone();
+
+        let find_run = move |state: &State| {
+            let run = match caller {
+                // The local token does not say which worker calls.
+                Caller::Local => state.run_of_lease(fence)?,
+                _ => {
+                    let worker = state.scoped_worker_id(caller.worker_id()?);
+                    state.run_leased_to(state.worker_no(worker)?, fence)?
+                }
+            };
+            (*run.namespace() == namespace).then(|| run.run_id().clone())
+        };
+        let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
+        let found = timeout(LEADER_TIMEOUT, driver.cluster().read_async(find_run)).await;
+        found.map_err(no_leader)??.ok_or_else(not_held)
+    }
+}
