@@ -12,6 +12,7 @@ use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
+use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
@@ -57,9 +58,15 @@ impl ClusterBackend {
         ClusterBackend { live, history, blobs, output, backups, destinations }
     }
 
-    /// Checks a run's destinations, and blocks blob deletion until the run is in the state. Every
+    /// Checks a run's tag and destinations, and blocks blob deletion until the run is in the state. Every
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
+        // A list of runs repeats the tag of each.
+        if submission.tag.len() > RUN_CONTEXT_NAME_BYTES_MAX {
+            let message =
+                format!("the tag is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes");
+            return Err(Error::new(Code::Usage, message).with_help("pass long text as a parameter"));
+        }
         self.destinations.check(&submission.context)?;
         // A notifier that was removed after a deployment must not stop the pipeline.
         if submission.context.deployment.is_none() {

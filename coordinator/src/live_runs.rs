@@ -31,12 +31,15 @@ use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::LogReader;
 pub use interrupted::InterruptedRuns;
 
+use crate::grpc::memory;
 use crate::raft::handle::{
     DriverHandle, DriverStopped, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription, WatchFilter,
 };
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
+/// A typical node in an encoded graph, with its name and its edges.
+const ENCODED_NODE_BYTES: u64 = 24;
 
 /// The runs of one namespace of the coordinator in this process.
 #[derive(Clone)]
@@ -211,7 +214,14 @@ pub(crate) fn run_log_of(
     run: &RunId,
 ) -> Result<RunLog, Error> {
     let view = copied_run(&state, run)?;
+    let nodes: u64 = view.graph().sections.iter().map(|section| u64::from(section.len())).sum();
+    memory::before_loading(nodes * ENCODED_NODE_BYTES)?;
+
     let (record, graph) = record_and_graph(&view.with_running(&running_trials));
+    let parameters = record.initial_parameters.iter().chain(&record.final_parameters);
+    let parameter_bytes: usize = parameters.map(|(_, value)| value.raw_json().len()).sum();
+    memory::after_loading((graph.len() + parameter_bytes) as u64)?;
+
     let entries = stream_entries(state, running_trials, run.clone())?;
     Ok(RunLog { record, graph, entries })
 }

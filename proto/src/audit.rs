@@ -10,6 +10,7 @@ use prost_reflect::{
     Value,
 };
 
+use crate::wire::take_field;
 use crate::{POOL, json};
 
 /// The flag for compression and the length, which precede a gRPC message.
@@ -33,8 +34,17 @@ impl AuditedRequest {
     /// None if the body is malformed.
     pub fn read_grpc(self, body: &Bytes) -> Option<AuditDetails> {
         let ([_, length @ ..], rest) = body.split_first_chunk::<FRAME_HEADER_BYTES>()?;
-        let message = body.slice_ref(rest.get(..u32::from_be_bytes(*length) as usize)?);
-        Some(details(&DynamicMessage::decode(self.0, message).ok()?))
+        let mut rest = rest.get(..u32::from_be_bytes(*length) as usize)?;
+
+        // A dynamic message is several times larger than the one that the handler gets.
+        let mut audited = Vec::new();
+        while !rest.is_empty() {
+            let field = take_field(&mut rest)?;
+            if self.0.get_field(field.number).is_some_and(|field| is_audited(&field)) {
+                audited.extend_from_slice(field.encoded);
+            }
+        }
+        Some(details(&DynamicMessage::decode(self.0, &audited[..]).ok()?))
     }
 
     pub fn read_json(self, body: &[u8]) -> Option<AuditDetails> {

@@ -2,8 +2,10 @@
 
 pub mod audit;
 pub mod convert;
+pub mod footprint;
 pub mod json;
 pub mod rules;
+mod wire;
 
 use std::sync::LazyLock;
 
@@ -14,6 +16,10 @@ pub mod v1 {
     #![allow(clippy::all, clippy::unwrap_used, missing_docs)]
     tonic::include_proto!("dagmar.v1");
 }
+
+/// One message to a coordinator, in Protocol Buffers or in JSON; a larger one is refused. The bulk of
+/// a large submission travels as a blob.
+pub const REQUEST_MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The `google.protobuf.FileDescriptorSet` of the API, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

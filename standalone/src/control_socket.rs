@@ -118,7 +118,8 @@ fn serve(
         tokio::spawn(accept(listener, path, accepted));
         let (draining, drain_started) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
-            .add_service(RunGrpc::server(runs.clone()))
+            // Only this process's own user can connect, and there is no service for blobs.
+            .add_service(RunGrpc::server(runs.clone()).max_decoding_message_size(usize::MAX))
             .add_service(RunGrpc::diagram_server(runs.clone()))
             .add_service(RunGrpc::step_server(runs))
             .serve_with_incoming_shutdown(

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use dagmar_client::Client;
 use dagmar_client::connection::{self, AddressList, Connection, Credentials, LocalToken};
 use dagmar_common::graph::{
     EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task, TaskCommand as Line,
@@ -109,8 +110,11 @@ impl Cluster {
             graph: encode(&graph).into(),
             ..v1::SubmitRunRequest::default()
         };
-        let mut service =
-            RunServiceClient::new(self.connect().await?).max_encoding_message_size(1 << 30);
+        let addresses = self.addresses.clone();
+        let credentials = self.credentials.clone();
+        let upload = move || Client::connect(&addresses, &credentials)?.upload_if_large(request);
+        let request = tokio::task::spawn_blocking(upload).await??;
+        let mut service = RunServiceClient::new(self.connect().await?);
         Ok(service.submit_run(request).await?.into_inner().run_id)
     }
 

@@ -172,7 +172,7 @@ pub enum Command {
     /// Start a development cluster on this machine
     Dev(dev::DevArguments),
     /// Run a coordinator
-    Coordinator(CoordinatorArguments),
+    Coordinator(Box<CoordinatorArguments>),
     /// Run a worker, or list, drain and scale workers
     Worker(worker::WorkerCommand),
     /// Manage the coordinators of a cluster

@@ -10,6 +10,7 @@ mod pipelines;
 mod pools;
 mod run_log;
 mod spool;
+mod submission_blobs;
 mod upload;
 mod workers;
 
@@ -256,9 +257,8 @@ impl Client {
         timeout: Duration,
         send: impl FnOnce(RunServiceClient<Connection>) -> A,
     ) -> Result<M, Error> {
-        let service = RunServiceClient::new(self.connection())
-            .max_decoding_message_size(RESPONSE_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX * 2);
+        let service =
+            RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let send = send(service);
         let response = self.runtime.block_on(async { tokio::time::timeout(timeout, send).await });
         let response = response.map_err(|_| self.target.timeout_error(timeout))?;
@@ -403,7 +403,9 @@ impl Client {
             latest: matches!(source, RetrySource::Latest(_)),
             original: matches!(source, RetrySource::Original),
             current: match source {
-                RetrySource::Current(submission) => Some(submit_request(*submission)),
+                RetrySource::Current(submission) => {
+                    Some(self.upload_if_large(submit_request(*submission))?)
+                }
                 RetrySource::Recorded | RetrySource::Original | RetrySource::Latest(_) => None,
             },
             keep_successful,
@@ -427,6 +429,7 @@ impl RunService for Client {
             Some(ResultReuse::Transferred(steps)) => message.transferred = Some(steps.into()),
             None => {}
         }
+        let message = self.upload_if_large(message)?;
         // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitRunResponse { run_id, warnings, plan } =
             self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
@@ -459,7 +462,7 @@ impl RunService for Client {
                 (runs_non_idempotent, None, Vec::new())
             }
             ReproducedCode::Changed { submission, recorded_inputs } => {
-                (false, Some(submit_request(*submission)), recorded_inputs)
+                (false, Some(self.upload_if_large(submit_request(*submission))?), recorded_inputs)
             }
         };
         let request = v1::ReproduceRunRequest {
@@ -490,9 +493,8 @@ impl RunService for Client {
         use_cached: Option<RunId>,
     ) -> Result<v1::RunPlan, Error> {
         let use_cached_run_id = use_cached.map(|run| run.to_string()).unwrap_or_default();
-        let submission =
-            Some(v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) });
-        let request = v1::PlanRunRequest { submission };
+        let submission = v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) };
+        let request = v1::PlanRunRequest { submission: Some(self.upload_if_large(submission)?) };
         let response =
             self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.plan_run(request).await)?;
         Ok(response.plan.unwrap_or_default())

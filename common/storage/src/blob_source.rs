@@ -21,6 +21,12 @@ pub trait BlobSource {
     /// Opens a blob whose content has been verified.
     fn open_blob(&self, blob: Digest) -> Result<File, Error>;
 
+    /// Opens a blob that will be read into memory as a whole. A source that serves many callers may
+    /// wait for that memory, or refuse.
+    fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
+        self.open_blob(blob)
+    }
+
     /// Reads a part of a blob into memory. A source may skip verification, for which it would have
     /// to read the whole blob.
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
@@ -35,7 +41,7 @@ pub trait BlobSource {
 
     /// Reads a blob of at most the size of a value. A forged reference may name any blob.
     fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
-        let read = regular_file::read(self.open_blob(blob)?, VALUES_BYTES_MAX as u64);
+        let read = regular_file::read(self.open_for_loading(blob)?, VALUES_BYTES_MAX as u64);
         read.map_err(|error| match error.kind() {
             ErrorKind::FileTooLarge => {
                 Error::new(Code::BadProject, format!("blob {blob} is too large for a value"))

@@ -15,7 +15,7 @@ use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 
 /// Fragments that wait for a slow reader; beyond that the reading thread blocks.
-pub const FRAGMENTS_MAX: usize = 64;
+pub const FRAGMENTS_MAX: usize = 16;
 
 /// A source of task output: the segments of a worker in this process, or workers elsewhere.
 pub trait LogReader: Send + Sync + 'static {

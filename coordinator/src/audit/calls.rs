@@ -20,7 +20,6 @@ use tonic::Status;
 
 use super::Outbox;
 use crate::auth::caller::{Caller, ClientAddress};
-use crate::grpc::runs::REQUEST_BYTES_MAX;
 use crate::raft::audit_scope::AuditScope;
 
 /// The holder of the coordinator's own token. No member can have this name.
@@ -108,7 +107,8 @@ async fn read_details(request: Request, record: &mut AuditRecord) -> Option<Requ
         return Some(request);
     };
     let (head, body) = request.into_parts();
-    let body = to_bytes(body, REQUEST_BYTES_MAX).await.ok()?;
+    // `admit_messages` passes on one message of a bounded size.
+    let body = to_bytes(body, usize::MAX).await.ok()?;
     record.details = audited.read_grpc(&body)?;
     Some(Request::from_parts(head, body.into()))
 }

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use dagmar_client::connection::{CHALLENGE_HEADER, LocalToken, PROOF_HEADER};
 use dagmar_common::error::{Code, Error, sanitize};
@@ -32,6 +32,7 @@ use super::view::AccessView;
 use crate::audit::{Outbox, calls};
 use crate::grpc::connections::ConnectionInfo;
 use crate::grpc::forward::{forwarded_address, forwarded_credential};
+use crate::grpc::memory::{Allowance, RequestMemory, count_response, read_body};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
 use crate::grpc::watchdog::Watchdog;
 use crate::web;
@@ -44,6 +45,7 @@ pub struct Authorizer {
     token: LocalToken,
     members: Arc<Members>,
     quotas: Quotas,
+    memory: RequestMemory,
     /// The longest wait for a client in the middle of a call.
     stall_timeout: Span,
 }
@@ -66,8 +68,8 @@ impl Attempt {
     }
 }
 
-/// Passes a request on with its [`Caller`], [`Namespace`] and [`ClientAddress`] in the extensions,
-/// or refuses it.
+/// Passes a request on with its [`Caller`], [`Namespace`], [`ClientAddress`] and [`Allowance`] in the
+/// extensions, or refuses it.
 async fn auth_middleware(
     State((authorizer, audit)): State<(Arc<Authorizer>, Outbox)>,
     mut request: Request,
@@ -79,6 +81,8 @@ async fn auth_middleware(
     };
     let caller = Caller::of(request.extensions());
     authorizer.mark_authenticated(&request, &caller);
+    let allowance = authorizer.memory.open(Some(attempt.rule), request.extensions());
+    request.extensions_mut().insert(allowance);
     let proof = authorizer.challenge_response(&request);
     let mut response = match caller {
         Caller::Anonymous => serve_anonymous(request, next).await,
@@ -128,21 +132,31 @@ fn limit_body(request: Request) -> Request {
 /// tie up a handler or a connection to the leader.
 async fn serve_anonymous(request: Request, next: Next) -> Response {
     let (head, body) = limit_body(request).into_parts();
-    let body = timeout(ANONYMOUS_REQUEST_TIMEOUT, to_bytes(body, usize::MAX)).await;
-    let Ok(Ok(body)) = body else {
-        let error = Error::new(Code::Usage, "the request is too large or timed out");
-        return error_response(&Request::from_parts(head, axum::body::Body::empty()), &error);
+    let body = read_body(body, Allowance::of(&head.extensions));
+    let error = match timeout(ANONYMOUS_REQUEST_TIMEOUT, body).await {
+        Ok(Ok(body)) => return next.run(Request::from_parts(head, body.into())).await,
+        Ok(Err(error)) if error.code == Code::Busy => error,
+        _ => Error::new(Code::Usage, "the request is too large or timed out").with_detail(format!(
+            "without credentials, the limit is {ANONYMOUS_REQUEST_BYTES_MAX} bytes"
+        )),
     };
-    next.run(Request::from_parts(head, body.into())).await
+    error_response(&Request::from_parts(head, axum::body::Body::empty()), &error)
 }
 
 impl Authorizer {
     pub fn new(members: Arc<Members>, token: LocalToken, stall_timeout: Span) -> Authorizer {
-        Authorizer { token, members, quotas: Quotas::default(), stall_timeout }
+        let memory = RequestMemory::default();
+        Authorizer { token, members, quotas: Quotas::default(), memory, stall_timeout }
+    }
+
+    /// Sets `--request-memory`.
+    pub fn with_request_memory(self, bytes: u64) -> Authorizer {
+        Authorizer { memory: RequestMemory::new(bytes), ..self }
     }
 
     /// Installs the middleware in front of all routes.
     pub fn wrap(self, routes: Router, audit: Outbox) -> Routes {
+        let routes = routes.layer(from_fn(count_response));
         Routes::from(routes.layer(from_fn_with_state((Arc::new(self), audit), auth_middleware)))
     }
 
@@ -249,7 +263,13 @@ impl Authorizer {
     /// Counts a call against its member. The local token has no quota: all workers of this machine
     /// share it, and its holder owns the coordinator anyway.
     fn acquire_permit(&self, rule: &MethodRule, caller: &Caller) -> Result<Option<Permit>, Error> {
-        let resource = if rule.is_stream { QuotaKind::Stream } else { QuotaKind::Call };
+        let resource = if rule.may_idle {
+            QuotaKind::PermanentStream
+        } else if rule.is_stream {
+            QuotaKind::Stream
+        } else {
+            QuotaKind::Call
+        };
         match caller {
             Caller::Member(member) if member.role != Role::Peer => {
                 self.quotas.acquire(member, resource).map(Some)

@@ -32,6 +32,10 @@ impl BlobSource for ClusterBackend {
         self.blobs.open_file(blob)
     }
 
+    fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
+        self.blobs.open_for_loading(blob)
+    }
+
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
         self.blobs.read_part(blob, range)
     }

@@ -18,6 +18,7 @@ use dagmar_storage::bucket::WatchedPrefix;
 
 use crate::auth::oidc::IdentityProviders;
 use crate::auth::tls::PublicCertificate;
+use crate::grpc::memory::REQUEST_MEMORY_MIN;
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]
@@ -106,6 +107,12 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "TIME", env = "DAGMAR_STALL_TIMEOUT", default_value = "60s")]
     #[arg(value_parser = parse_stall_timeout, global = true)]
     pub stall_timeout: Span,
+    /// Memory for all requests in progress, such as 4GB [default: 800MB]
+    ///
+    /// One request can take a quarter of it. Use the same value on every host.
+    #[arg(long, value_name = "SIZE", env = "DAGMAR_REQUEST_MEMORY", global = true)]
+    #[arg(value_parser = parse_request_memory)]
+    pub request_memory: Option<u64>,
     /// Quarantine a run that crashes coordinators; can be repeated
     ///
     /// The conditions and sections of the run are not evaluated, and the run sends no notifications
@@ -182,6 +189,11 @@ fn parse_run_id(text: &str) -> Result<Granted<RunId>, String> {
 fn parse_election_timeout(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text).filter(|span| ELECTION_TIMEOUT_RANGE.contains(span));
     span.ok_or_else(|| "expected a duration from 300ms to 10s".to_owned())
+}
+
+fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
+    let bytes = dagmar_daemon::config::parse_size(text)?;
+    if bytes < REQUEST_MEMORY_MIN { Err("expected at least 400MB") } else { Ok(bytes) }
 }
 
 fn parse_stall_timeout(text: &str) -> Result<Span, String> {

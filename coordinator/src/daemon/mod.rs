@@ -47,6 +47,7 @@ use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::login::LoginGrpc;
+use crate::grpc::memory::REQUEST_MEMORY_DEFAULT;
 use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
@@ -212,7 +213,8 @@ fn run_daemon(
         .add_service(AuditGrpc::server(driver.clone(), audit_segments))
         .add_service(access_service);
     let routes = router(routes, members.as_ref(), coordinator.handle(), advertised, audit.clone())?;
-    let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout);
+    let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout)
+        .with_request_memory(arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT));
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
     let routes = authorizer.wrap(routes.merge(monitor.routes()), audit);
     let tls = tls::acceptor(data_dir, authority, public_certificate)?;

@@ -37,7 +37,7 @@ use super::handlers::{blocking, malformed_error, malformed_status};
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::free_space;
-use crate::grpc::checkpoints;
+use crate::grpc::{checkpoints, memory};
 use crate::raft::handle::NamespaceHandle;
 
 /// A store that all hosts of the cluster use.
@@ -228,6 +228,15 @@ impl ClusterBlobs {
 impl BlobSource for ClusterBlobs {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.open_file(blob)
+    }
+
+    fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
+        let file = self.open_file(blob)?;
+        let metadata = file.metadata();
+        let metadata =
+            metadata.map_err(|error| Error::storage("read", &self.store.path(blob), &error))?;
+        memory::before_loading(metadata.len())?;
+        Ok(file)
     }
 
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {

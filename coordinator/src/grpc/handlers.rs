@@ -6,6 +6,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::{MalformedMessage, to_status};
 use tonic::Status;
 
+use super::memory::Allowance;
 use crate::raft::audit_scope::AuditScope;
 
 /// Runs `work` on the blocking pool.
@@ -14,7 +15,8 @@ pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
     let state = state.clone();
-    match tokio::task::spawn_blocking(AuditScope::inherit(move || work(&state))).await {
+    let work = Allowance::inherit(AuditScope::inherit(move || work(&state)));
+    match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
         Err(_) => Err(to_status(&Error::new(Code::Internal, "the request handler panicked"))),
     }

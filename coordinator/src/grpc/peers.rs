@@ -26,7 +26,7 @@ use crate::raft::peers::{
 /// Responses to the sender of a snapshot: which chunks exist, and that it is durable.
 const RESPONSES_MAX: usize = 2;
 /// Fits a Raft message or a snapshot chunk.
-const REQUEST_BYTES_MAX: usize = 16 << 20;
+pub(super) const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 pub struct PeerGrpc {
     roster: Arc<Roster>,

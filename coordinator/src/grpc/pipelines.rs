@@ -10,7 +10,7 @@ use dagmar_proto::v1::pipeline_service_server::{PipelineService, PipelineService
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
-use super::runs::REQUEST_BYTES_MAX;
+use super::submission_blobs;
 use crate::auth::caller::Caller;
 use crate::pipelines::Pipelines;
 
@@ -19,7 +19,6 @@ pub struct PipelineGrpc(Arc<Pipelines>);
 impl PipelineGrpc {
     pub fn server(pipelines: Arc<Pipelines>) -> PipelineServiceServer<PipelineGrpc> {
         PipelineServiceServer::new(PipelineGrpc(pipelines))
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     async fn call<T: Send + 'static, R: Send + 'static>(
@@ -40,7 +39,12 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::DeployPipelineRequest>,
     ) -> Result<Response<v1::DeployPipelineResponse>, Status> {
-        self.call(request, Pipelines::deploy).await
+        self.call(request, |pipelines, mut request, author| {
+            let submission = request.submission.take().unwrap_or_default();
+            request.submission = Some(submission_blobs::resolve(&*pipelines.runs, submission)?);
+            pipelines.deploy(request, author)
+        })
+        .await
     }
 
     async fn list_pipelines(

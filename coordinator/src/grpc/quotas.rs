@@ -16,12 +16,16 @@ const CLIENT_CALLS_MAX: usize = crate::daemon::STREAMS_MAX as usize;
 const CLIENT_CONNECTIONS_MAX: usize = 512;
 /// All three limits for a worker, which has a connection for every step that transfers files.
 const WORKER_QUOTA: usize = 2_048;
+/// A worker needs two. The others are for those that it has lost, and that have yet to time out.
+const PERMANENT_STREAMS_MAX: usize = 16;
 
 /// What a quota counts. Streams are counted separately, so that a member at that limit can still
 /// query and cancel runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum QuotaKind {
     Stream,
+    /// A stream that a worker keeps open, and whose buffers no budget counts.
+    PermanentStream,
     Call,
     Connection,
 }
@@ -42,10 +46,12 @@ impl Quotas {
     pub fn acquire(&self, member: &Identity, kind: QuotaKind) -> Result<Permit, Error> {
         let (limit, noun) = match kind {
             QuotaKind::Stream => (CLIENT_STREAMS_MAX, "streams"),
+            QuotaKind::PermanentStream => (PERMANENT_STREAMS_MAX, "lease and log streams"),
             QuotaKind::Call => (CLIENT_CALLS_MAX, "calls"),
             QuotaKind::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
         };
-        let limit = if member.role == Role::Worker { WORKER_QUOTA } else { limit };
+        let has_worker_quota = member.role == Role::Worker && kind != QuotaKind::PermanentStream;
+        let limit = if has_worker_quota { WORKER_QUOTA } else { limit };
         let key = (member.name.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
@@ -91,6 +97,8 @@ mod tests {
         assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Call).len(), CLIENT_CALLS_MAX);
         assert_eq!(exhaust(Role::Viewer, "bob", QuotaKind::Stream).len(), CLIENT_STREAMS_MAX);
         assert_eq!(exhaust(Role::Worker, "1", QuotaKind::Stream).len(), WORKER_QUOTA);
+        let permanent = exhaust(Role::Worker, "1", QuotaKind::PermanentStream).len();
+        assert_eq!(permanent, PERMANENT_STREAMS_MAX);
         anna.pop();
         assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Stream).len(), 1);
         drop(anna);

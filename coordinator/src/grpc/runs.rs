@@ -11,6 +11,7 @@ use dagmar_api::{
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
+use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
@@ -23,16 +24,16 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 use dagmar_proto::v1::step_service_server::StepServiceServer;
+use dagmar_runs::logs::FRAGMENTS_MAX;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_error, malformed_status};
+use super::memory::Allowance;
 use super::streams::{ResponseStream, relay, stream_blocking};
 use crate::auth::caller::Caller;
-use crate::grpc::submit_yaml;
+use crate::grpc::{submission_blobs, submit_yaml};
 
-/// The largest submission, graph included; the transport refuses larger ones.
-pub(crate) const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
@@ -40,6 +41,11 @@ const ENTRIES_PER_MESSAGE: usize = 256;
 const GRAPH_CHUNK_BYTES: usize = 1 << 20;
 /// The limit on steps in one progress response, whatever was requested.
 const PROGRESS_STEPS_MAX: usize = 1_000;
+
+/// Changes of a run that wait for a slow client.
+const QUEUED_CHANGES_MAX: usize = 64;
+/// Likewise for fragments of output, which are far larger.
+const QUEUED_FRAGMENTS_MAX: usize = 4;
 
 /// Concurrent calls that hold large parts of run logs in memory. Further ones wait.
 const ANALYSES_MAX: usize = 2;
@@ -59,7 +65,7 @@ impl RunGrpc {
     }
 
     pub fn server(runs: Arc<dyn RunService>) -> RunServiceServer<RunGrpc> {
-        RunServiceServer::new(RunGrpc::new(runs)).max_decoding_message_size(REQUEST_BYTES_MAX)
+        RunServiceServer::new(RunGrpc::new(runs))
     }
 
     /// The diagram service for the same runs.
@@ -103,7 +109,12 @@ impl RunGrpc {
             Some(runs) => query(&*runs),
             None => query(runs),
         };
-        Ok((self.blocking(open_stream).await?, alive))
+        let events = self.blocking(open_stream).await?;
+        // The stream may last for days, and does not keep what was loaded to open it.
+        if let Some(allowance) = Allowance::current() {
+            allowance.release();
+        }
+        Ok((events, alive))
     }
 }
 
@@ -130,12 +141,13 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::SubmitRunRequest>,
     ) -> Result<Response<v1::SubmitRunResponse>, Status> {
         let submitter = Caller::of(request.extensions()).submitter();
-        let mut request = request.into_inner();
-        let transferred = request.transferred.take().map(TransferredSteps::try_from);
-        let transferred =
-            transferred.transpose().map_err(malformed_status)?.map(ResultReuse::Transferred);
-        let reuse = cache_source(&request)?.map(ResultReuse::ValidResults).or(transferred);
+        let request = request.into_inner();
+        let valid_results = cache_source(&request)?.map(ResultReuse::ValidResults);
         let submit = move |runs: &dyn RunService| {
+            let mut request = submission_blobs::resolve(runs, request)?;
+            let transferred = request.transferred.take().map(TransferredSteps::try_from);
+            let transferred = transferred.transpose().map_err(malformed_error)?;
+            let reuse = valid_results.or(transferred.map(ResultReuse::Transferred));
             let submission = validate_submission(request, submitter)?;
             let StartedRun { run, plan, warnings, .. } =
                 runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
@@ -207,13 +219,14 @@ impl run_service_server::RunService for RunGrpc {
             None => runs.watch(&run, detail),
         });
         let (changes, alive) = changes.await?;
-        Ok(Response::new(relay(changes, alive, |change| Ok((&change).into()))?))
+        Ok(Response::new(relay(changes, alive, QUEUED_CHANGES_MAX, |change| Ok((&change).into()))?))
     }
 
     async fn read_logs(
         &self,
         request: Request<v1::ReadLogsRequest>,
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
+        let allowance = Allowance::of(request.extensions());
         let request = request.into_inner();
         let query = LogQuery {
             path: parse_optional_path(&request.path)?.map(Into::into),
@@ -230,6 +243,8 @@ impl run_service_server::RunService for RunGrpc {
         let message = move |fragment: Result<_, Error>| {
             let fragment = fragment.map_err(|error| to_status(&error))?;
             let mut message = v1::ReadLogsResponse::from(fragment);
+            let queued_bytes = message.data.len() * (FRAGMENTS_MAX + QUEUED_FRAGMENTS_MAX);
+            allowance.try_hold(queued_bytes).map_err(|error| to_status(&error))?;
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
             *sent += if message.is_metrics { 0 } else { message.data.len() as u64 };
@@ -239,7 +254,7 @@ impl run_service_server::RunService for RunGrpc {
             }
             Ok(message)
         };
-        Ok(Response::new(relay(fragments, alive, message)?))
+        Ok(Response::new(relay(fragments, alive, QUEUED_FRAGMENTS_MAX, message)?))
     }
 
     async fn cancel_run(
@@ -250,6 +265,13 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
+        // A list of runs repeats the reason of each.
+        if request.reason.len() > RUN_CONTEXT_NAME_BYTES_MAX {
+            let message = format!(
+                "the reason is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes"
+            );
+            return Err(to_status(&Error::new(Code::Usage, message)));
+        }
         let reason = Cancellation::by(&user, &request.reason);
         let cancel = move |runs: &dyn RunService| {
             if request.skip_finalizers {
@@ -390,6 +412,7 @@ impl run_service_server::RunService for RunGrpc {
             let v1::RetryRunRequest { request_id, steps, current, keep_successful, .. } = request;
             let source = match current {
                 Some(current) => {
+                    let current = submission_blobs::resolve(runs, current)?;
                     let current = v1::SubmitRunRequest { request_id, ..current };
                     RetrySource::Current(Box::new(validate_submission(current, submitter.clone())?))
                 }
@@ -430,6 +453,7 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner().submission.unwrap_or_default();
         let use_cached = cache_source(&request)?;
         self.analyze(move |runs| {
+            let request = submission_blobs::resolve(runs, request)?;
             // Nothing is stored, so the caller need not send a request id.
             let request = v1::SubmitRunRequest { request_id: vec![0; 16], ..request };
             let plan = runs.plan_run(validate_submission(request, submitter)?, use_cached)?;
@@ -452,6 +476,7 @@ impl run_service_server::RunService for RunGrpc {
                 request;
             let code = match changes {
                 Some(changes) => {
+                    let changes = submission_blobs::resolve(runs, changes)?;
                     let changes = v1::SubmitRunRequest { request_id, ..changes };
                     let submission = Box::new(validate_submission(changes, submitter.clone())?);
                     ReproducedCode::Changed { submission, recorded_inputs }

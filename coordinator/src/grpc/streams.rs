@@ -16,8 +16,6 @@ use tonic::{Extensions, Status};
 pub(crate) const FILE_CHUNK_BYTES: u64 = 256 << 10;
 /// Messages that are read from the disk ahead of the client.
 const READ_AHEAD_MAX: usize = 2;
-/// Events that wait for a slow client; beyond that their producer blocks.
-const EVENTS_MAX: usize = 64;
 /// The time in which an idle stream notices that its client has gone.
 const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,19 +51,23 @@ pub(crate) fn stream_blocking<M: Send + 'static>(
 }
 
 /// Streams the events of a run, which may be hours apart, from a thread outside of the pool.
-/// `alive` is dropped when the client has gone.
+/// `alive` is dropped when the client has gone. At most `queued_max` events wait for a slow client,
+/// and the first error ends the stream.
 pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
     source: Receiver<T>,
     alive: Sender<()>,
+    queued_max: usize,
     mut message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
 ) -> Result<ResponseStream<M>, Status> {
-    let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+    let (sender, receiver) = mpsc::channel(queued_max);
     let work = move || {
         let _alive = alive;
         loop {
             match source.recv_timeout(DISCONNECT_POLL_INTERVAL) {
                 Ok(event) => {
-                    if sender.blocking_send(message(event)).is_err() {
+                    let message = message(event);
+                    let is_last = message.is_err();
+                    if sender.blocking_send(message).is_err() || is_last {
                         return;
                     }
                 }

@@ -248,7 +248,7 @@ impl Drop for ResponseBody {
 }
 
 /// The end of a response that was cut off: a status for gRPC, and else a broken transfer.
-fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>, axum::Error> {
+pub(super) fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>, axum::Error> {
     let mut trailers = HeaderMap::new();
     if is_grpc && status.add_header(&mut trailers).is_ok() {
         return Ok(Frame::trailers(trailers));

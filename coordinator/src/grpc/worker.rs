@@ -23,8 +23,6 @@ use crate::auth::caller::Caller;
 use crate::worker_logs::WorkerLogs;
 
 const LEASE: &str = "/dagmar.v1.WorkerService/Lease";
-/// One message of a worker: many outcomes, or part of a log segment.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Acknowledgements that wait for a worker.
 const ACKNOWLEDGEMENTS_MAX: usize = 16;
 
@@ -40,8 +38,7 @@ impl WorkerGrpc {
         logs: Arc<WorkerLogs>,
         audit: Outbox,
     ) -> WorkerServiceServer<WorkerGrpc> {
-        let workers = WorkerGrpc { leases, logs, audit };
-        WorkerServiceServer::new(workers).max_decoding_message_size(REQUEST_BYTES_MAX)
+        WorkerServiceServer::new(WorkerGrpc { leases, logs, audit })
     }
 }
 

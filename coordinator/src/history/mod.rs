@@ -42,6 +42,7 @@ use self::cache::BlockCache;
 use self::damage::DamagedSegments;
 use self::store::SegmentStore;
 use self::sync::Rounds;
+use crate::grpc::memory;
 use crate::raft::handle::NamespaceHandle;
 use crate::worker_logs::WorkerLogs;
 
@@ -323,7 +324,10 @@ impl RunHistory for ClusterHistory {
         let name = format!("the archive of {run} in {}", self.store().describe(&location.segment));
         let (history, bytes) = (self.clone(), location.range.end - location.range.start);
         let segment = location.segment.clone();
-        let read = Box::new(move |part| history.read(&key, &location, part));
+        let read = Box::new(move |part: Range<u64>| {
+            memory::before_loading(part.end.saturating_sub(part.start))?;
+            history.read(&key, &location, part)
+        });
         let packed = PackedArchive::open(name, bytes, read);
         let mut packed = packed.map_err(|error| self.suspect_if_damaged(&segment, error))?;
         let history = self.clone();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
+use axum::middleware::from_fn;
 use dagmar_api::RunService;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::{Granted, Namespace};
@@ -21,6 +22,7 @@ use crate::background::object_poller::ObjectPoller;
 use crate::background::run_sinks::RunSinks;
 use crate::daemon::{is_leader, spawn_error};
 use crate::grpc::blobs::{ClusterBlobs, NamedStore};
+use crate::grpc::memory::enter_allowance;
 use crate::grpc::overview::OverviewGrpc;
 use crate::grpc::pipelines::PipelineGrpc;
 use crate::grpc::pools::PoolGrpc;
@@ -150,7 +152,8 @@ impl ClusterResources {
             .add_service(PoolGrpc::server(Arc::new(live)))
             .add_service(blobs.with_leases(driver).server())
             .prepare()
-            .into_axum_router();
+            .into_axum_router()
+            .layer(from_fn(enter_allowance));
         Ok(NamespaceServices {
             backend,
             history,

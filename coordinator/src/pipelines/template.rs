@@ -17,7 +17,7 @@ use dagmar_common::record::{RunRecord, Submission};
 use dagmar_common::value::Value;
 use dagmar_runs::blobs::follow_snapshots;
 use dagmar_storage::references::References;
-use dagmar_storage::regular_file;
+use dagmar_storage::{BlobSource as _, regular_file};
 
 use crate::grpc::blobs::ClusterBlobs;
 use crate::raft::handle::NamespaceHandle;
@@ -92,7 +92,7 @@ pub(super) fn load(
 }
 
 fn read(blobs: &ClusterBlobs, blob: Digest) -> Result<Vec<u8>, Error> {
-    regular_file::read(blobs.open_file(blob)?, u32::MAX.into())
+    regular_file::read(blobs.open_for_loading(blob)?, u32::MAX.into())
         .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
 }
 

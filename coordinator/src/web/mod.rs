@@ -21,6 +21,8 @@ use service::WebGrpc;
 pub use signed_url::{ArtifactGrant, UrlSigner, is_signed_url};
 use tonic::body::Body;
 
+use crate::grpc::memory::{admit_json, admit_messages};
+
 const METHOD_PREFIX: &str = "/dagmar.v1.";
 const LOGIN_SERVICE: &str = "LoginService/";
 
@@ -82,12 +84,13 @@ pub fn is_ui_method(path: &str) -> bool {
         })
 }
 
-/// Adds the web UI to the methods, and makes them callable as JSON.
+/// Adds the web UI to the methods, makes them callable as JSON, and bounds their requests.
 pub fn add_routes(methods: Router, source: UiSource, signer: UrlSigner) -> Router {
     let downloads = download::routes(methods.clone(), signer.clone());
     let service = WebServiceServer::new(WebGrpc { methods: methods.clone(), source, signer });
     methods
         .route_service("/dagmar.v1.WebService/{*method}", service)
+        .layer(from_fn(admit_messages))
         .layer(from_fn(json_gateway))
         .merge(assets::routes())
         .merge(downloads)
@@ -102,6 +105,10 @@ async fn json_gateway(request: Request, next: Next) -> Response {
     if !json::is_call(&request) {
         return next.run(request).await;
     }
+    let request = match admit_json(request).await {
+        Ok(request) => request,
+        Err(error) => return json::error_response(&error).map(axum::body::Body::new),
+    };
     // A transcoded call has new headers, but `dagmar ui` and GetSession need this one.
     let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let call = tower::service_fn(move |mut request: axum::http::Request<Body>| {

@@ -2,7 +2,9 @@
 
 use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::limits::RUN_CONTEXT_BYTES_MAX;
-use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
+use prost_reflect::{Kind, MessageDescriptor};
+
+use crate::wire::take_field;
 
 /// Decodes and validates `SubmitRunRequest.context`. Unlike other messages it may have no unknown
 /// fields, since the run would silently ignore a part of its configuration.
@@ -13,7 +15,7 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
     let context = RunContext::from_bytes(bytes)?;
     let descriptor = crate::POOL.as_ref().and_then(|pool| pool.get_message_by_name(MESSAGE));
     if let Some(descriptor) = descriptor {
-        reject_unknown_fields(&Value::Message(DynamicMessage::decode(descriptor, bytes)?))?;
+        reject_unknown_fields(&descriptor, bytes)?;
     }
     context.validate()?;
     Ok(context)
@@ -21,19 +23,20 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
 
 const MESSAGE: &str = "dagmar.v1.RunContext";
 
-fn reject_unknown_fields(value: &Value) -> Result<(), InvalidContext> {
-    match value {
-        Value::Message(message) => match message.unknown_fields().next() {
-            Some(field) => Err(InvalidContext::UnknownField {
-                message: message.descriptor().name().to_owned(),
-                number: field.number(),
-            }),
-            None => message.fields().try_for_each(|(_, value)| reject_unknown_fields(value)),
-        },
-        Value::List(values) => values.iter().try_for_each(reject_unknown_fields),
-        Value::Map(values) => values.values().try_for_each(reject_unknown_fields),
-        _ => Ok(()),
+fn reject_unknown_fields(
+    message: &MessageDescriptor,
+    mut rest: &[u8],
+) -> Result<(), InvalidContext> {
+    while let Some(field) = take_field(&mut rest) {
+        let Some(descriptor) = message.get_field(field.number) else {
+            let message = message.name().to_owned();
+            return Err(InvalidContext::UnknownField { message, number: field.number });
+        };
+        if let Kind::Message(inner) = descriptor.kind() {
+            reject_unknown_fields(&inner, field.content)?;
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -41,6 +44,7 @@ mod tests {
     use dagmar_common::ids::Digest;
     use dagmar_common::record::CodeIdentity;
     use dagmar_common::time::WallTime;
+    use prost_reflect::DynamicMessage;
 
     use super::*;
 

@@ -31,6 +31,7 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
         pipeline: String::new(),
         use_cached_run_id: String::new(),
         transferred: None,
+        blob: Vec::new(),
     }
 }
 

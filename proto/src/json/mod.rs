@@ -9,7 +9,7 @@ use codec::DynamicCodec;
 use dagmar_common::error::{Code, Error, sanitize};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 pub use openapi::comment;
 use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
 use tokio_stream::StreamExt as _;
@@ -25,8 +25,6 @@ const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
 /// The content type of streamed responses, with one message per line.
 const NDJSON: &str = "application/x-ndjson";
-/// The largest request. Larger graphs must be sent over gRPC.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The OpenAPI document, for client generators.
@@ -45,7 +43,8 @@ fn has_content_type(headers: &HeaderMap, content_type: &str) -> bool {
 }
 
 /// Makes the call that a request describes, and responds in JSON. The service sees the request's
-/// extensions, but none of its headers.
+/// extensions, but none of its headers. The caller bounds the body, and its
+/// [footprint](crate::footprint::transcoding_footprint).
 pub async fn transcode<S>(request: Request<Body>, service: S) -> Response<Body>
 where
     S: GrpcService<Body>,
@@ -94,7 +93,7 @@ where
         return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
     }
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
-    let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
+    let body = body.collect().await;
     let body = body.map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
     let message = parse_message(method.input(), &body.to_bytes());
     let message = message.map_err(|error| {

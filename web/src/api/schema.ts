@@ -2760,6 +2760,8 @@ export interface components {
             useCachedRunId?: string;
             /** @description The steps of a run that started elsewhere, such as in a local directory. */
             transferred?: components["schemas"]["TransferredSteps"];
+            /** @description For a submission above the limit of 4 MiB: the SHA-256 of an uploaded blob that holds a `SubmitRunRequest` with its `graph`, `pipeline`, `parameters` and `transferred`. Leave those empty here. */
+            blob?: string;
         };
         SubmitRunResponse: {
             /** @description The id of the run, including any suffix that was added. */

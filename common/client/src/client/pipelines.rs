@@ -16,9 +16,7 @@ type Rpc = PipelineServiceClient<Connection>;
 
 impl Client {
     fn pipeline_rpc(&self) -> Rpc {
-        Rpc::new(self.connection())
-            .max_decoding_message_size(RESPONSE_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX * 2)
+        Rpc::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
@@ -39,8 +37,9 @@ impl PipelineService for Client {
         &self,
         mut request: v1::DeployPipelineRequest,
     ) -> Result<v1::DeployPipelineResponse, Error> {
-        if let Some(submission) = &mut request.submission {
+        if let Some(mut submission) = request.submission.take() {
             fill_request_id(&mut submission.request_id)?;
+            request.submission = Some(self.upload_if_large(submission)?);
         }
         self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
             rpc.deploy_pipeline(request).await

@@ -274,7 +274,7 @@ where
         Error::new(Code::BadProject, format!("blob {blob} is not a valid trace"))
             .with_detail(reason.to_string())
     };
-    let bytes = regular_file::read(source.open_blob(blob)?, TRACE_BYTES_MAX);
+    let bytes = regular_file::read(source.open_for_loading(blob)?, TRACE_BYTES_MAX);
     let bytes = bytes.map_err(|error| match error.kind() {
         std::io::ErrorKind::FileTooLarge => invalid(&error),
         _ => Error::storage("read", blob.to_string().as_ref(), &error),

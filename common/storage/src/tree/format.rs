@@ -196,7 +196,7 @@ pub(crate) fn visit_node(
 
 fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
     let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
-    let bytes = regular_file::read(source.open_blob(blob)?, NODE_BYTES_MAX);
+    let bytes = regular_file::read(source.open_for_loading(blob)?, NODE_BYTES_MAX);
     // Garbage collection skips a malformed listing, so a failed read must not look like one.
     let bytes = bytes.map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => malformed(&error),

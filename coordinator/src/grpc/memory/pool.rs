@@ -1,0 +1,215 @@
+//! An amount of memory that callers share, and of which none can take all.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use dagmar_common::member::MemberId;
+use dagmar_common::namespace::Namespace;
+
+/// A group holds at most this many times what it leaves free. However many groups take all that they
+/// can, one that holds little still finds room.
+const HELD_PER_FREE_MAX: usize = 4;
+
+/// Callers that count together, because one person can create any number of them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Group {
+    Namespace(Namespace),
+    /// For leases and logs. None for the workers with the local token or with a certificate of an external authority.
+    Fleet(Option<MemberId>),
+    Anonymous,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Holder {
+    Member(String),
+    /// A worker, or without a name the local token. Both act for namespaces that do not know each
+    /// other, so they count in each group anew.
+    Machine(Option<String>, Group),
+    Address(Option<IpAddr>),
+}
+
+#[derive(Clone, Debug)]
+pub struct Account {
+    pub holder: Holder,
+    pub group: Group,
+}
+
+pub struct Pool {
+    capacity: usize,
+    /// Reservations up to this size always succeed, so that ordinary calls neither wait nor lock.
+    /// The quotas on calls bound their sum.
+    uncounted_bytes: usize,
+    ledger: Mutex<Ledger>,
+}
+
+#[derive(Default)]
+struct Ledger {
+    total: usize,
+    groups: BTreeMap<Group, usize>,
+    holders: BTreeMap<Holder, usize>,
+}
+
+impl Pool {
+    pub fn new(capacity: usize, uncounted_bytes: usize) -> Arc<Pool> {
+        Arc::new(Pool { capacity, uncounted_bytes, ledger: Mutex::default() })
+    }
+
+    /// The largest reservation. It fits while another group holds all that it may.
+    pub fn reservation_max(&self) -> usize {
+        self.capacity.div_ceil(8) * 3
+    }
+
+    /// Leaves room for a holder's other calls beside its largest one, and for the rest of its group.
+    fn holder_max(&self) -> usize {
+        self.capacity / 32 * 13
+    }
+
+    fn group_max(&self) -> usize {
+        self.capacity / 2
+    }
+
+    fn has_room(&self, ledger: &Ledger, account: &Account, bytes: usize) -> bool {
+        let by_holder = ledger.holders.get(&account.holder).unwrap_or(&0) + bytes;
+        let by_group = ledger.groups.get(&account.group).unwrap_or(&0) + bytes;
+        let free = self.capacity.saturating_sub(ledger.total + bytes);
+        by_holder <= self.holder_max()
+            && by_group <= self.group_max()
+            && by_group <= free.saturating_mul(HELD_PER_FREE_MAX)
+    }
+}
+
+/// A part of a pool, until this is dropped. It starts empty.
+pub struct Reservation {
+    pool: Arc<Pool>,
+    account: Account,
+    counted: Mutex<usize>,
+}
+
+impl Reservation {
+    pub fn new(pool: &Arc<Pool>, account: Account) -> Reservation {
+        Reservation { pool: pool.clone(), account, counted: Mutex::new(0) }
+    }
+
+    pub fn bytes_max(&self) -> usize {
+        self.pool.reservation_max()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        *lock(&self.counted) == 0
+    }
+
+    /// Grows to at least this size. False if there is no room now.
+    #[must_use]
+    pub fn try_grow_to(&self, bytes: usize) -> bool {
+        let mut counted = lock(&self.counted);
+        if bytes <= self.pool.uncounted_bytes.max(*counted) {
+            return true;
+        }
+
+        let added = bytes - *counted;
+        let mut ledger = lock(&self.pool.ledger);
+        if !self.pool.has_room(&ledger, &self.account, added) {
+            return false;
+        }
+        ledger.total += added;
+        *ledger.groups.entry(self.account.group.clone()).or_default() += added;
+        *ledger.holders.entry(self.account.holder.clone()).or_default() += added;
+        *counted = bytes;
+        true
+    }
+
+    /// Shrinks to at most this size.
+    pub fn shrink_to(&self, bytes: usize) {
+        let mut counted = lock(&self.counted);
+        if bytes >= *counted {
+            return;
+        }
+
+        let removed = *counted - bytes;
+        let mut ledger = lock(&self.pool.ledger);
+        ledger.total -= removed;
+        subtract(&mut ledger.groups, &self.account.group, removed);
+        subtract(&mut ledger.holders, &self.account.holder, removed);
+        *counted = bytes;
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+fn subtract<K: Ord>(sums: &mut BTreeMap<K, usize>, key: &K, bytes: usize) {
+    if let Some(sum) = sums.get_mut(key) {
+        *sum -= bytes;
+        if *sum == 0 {
+            sums.remove(key);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CAPACITY: usize = 1 << 20;
+    const UNIT: usize = 16;
+
+    fn reserve(
+        pool: &Arc<Pool>,
+        member: &str,
+        namespace: &str,
+        bytes: usize,
+    ) -> Option<Reservation> {
+        let holder = Holder::Member(member.to_owned());
+        let group = Group::Namespace(namespace.parse().unwrap());
+        let reservation = Reservation::new(pool, Account { holder, group });
+        reservation.try_grow_to(bytes).then_some(reservation)
+    }
+
+    fn exhaust(pool: &Arc<Pool>, member: &str, namespace: &str) -> Reservation {
+        let reservation = reserve(pool, member, namespace, 0).unwrap();
+        let mut bytes = UNIT;
+        while reservation.try_grow_to(bytes) {
+            bytes += UNIT;
+        }
+        reservation
+    }
+
+    #[test]
+    fn a_caller_leaves_room_in_each_of_its_namespaces() {
+        let pool = Pool::new(CAPACITY, 0);
+        let _held = exhaust(&pool, "eve", "red");
+
+        assert!(reserve(&pool, "eve", "blue", UNIT).is_none());
+        assert!(reserve(&pool, "anna", "red", CAPACITY / 16).is_some());
+    }
+
+    #[test]
+    fn a_namespace_leaves_room_for_the_largest_request_of_another() {
+        let pool = Pool::new(CAPACITY, 0);
+        let held = ["eve", "eve2", "eve3"].map(|member| exhaust(&pool, member, "red"));
+
+        assert!(reserve(&pool, "eve4", "red", UNIT).is_none());
+        assert!(reserve(&pool, "anna", "blue", pool.reservation_max()).is_some());
+
+        drop(held);
+        let ledger = lock(&pool.ledger);
+        assert!(ledger.total == 0 && ledger.groups.is_empty() && ledger.holders.is_empty());
+    }
+
+    #[test]
+    fn several_namespaces_leave_room_for_small_requests() {
+        let pool = Pool::new(CAPACITY, 0);
+        let _held = ["a", "b", "c", "d", "e"].map(|name| exhaust(&pool, name, name));
+
+        assert!(lock(&pool.ledger).total < CAPACITY);
+        assert!(reserve(&pool, "anna", "blue", CAPACITY / 1_000).is_some());
+    }
+}

@@ -1,0 +1,83 @@
+//! Submissions that are too large for a message, and that their client has uploaded as a blob.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use axum::http::Extensions;
+use bytes::Bytes;
+use dagmar_api::RunService;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_proto::convert::MalformedMessage;
+use dagmar_proto::footprint::{COPIES, RequestType};
+use dagmar_proto::v1;
+use prost::Message as _;
+
+use super::handlers::malformed_error;
+use super::memory::Allowance;
+
+/// Replaces `blob` by the fields that it holds. Call it outside the async runtime.
+pub(super) fn resolve(
+    runs: &dyn RunService,
+    request: v1::SubmitRunRequest,
+) -> Result<v1::SubmitRunRequest, Error> {
+    if request.blob.is_empty() {
+        return Ok(request);
+    }
+    let digest = request.blob[..].try_into().map(Digest);
+    let digest = digest.map_err(|_| malformed_error(MalformedMessage("blob")))?;
+    let has_content = !request.graph.is_empty()
+        || !request.pipeline.is_empty()
+        || !request.parameters.is_empty()
+        || request.transferred.is_some();
+    if has_content {
+        return Err(Error::new(Code::Usage, "the submission has both `blob` and its content")
+            .with_help("move `graph`, `pipeline`, `parameters` and `transferred` into the blob"));
+    }
+
+    let content = v1::SubmitRunRequest::decode(read(runs, digest)?);
+    let v1::SubmitRunRequest { graph, pipeline, parameters, transferred, .. } =
+        content.map_err(|error| invalid_blob_error(digest, &error))?;
+    Ok(v1::SubmitRunRequest { graph, pipeline, parameters, transferred, blob: vec![], ..request })
+}
+
+/// Returns the bytes of a submission once the memory for it is reserved.
+fn read(runs: &dyn RunService, blob: Digest) -> Result<Bytes, Error> {
+    let allowance = Allowance::current().unwrap_or_else(|| Allowance::of(&Extensions::new()));
+    let read_error = |error| Error::storage("read", Path::new(&blob.to_string()), &error);
+    let file = match runs.open_blobs(&[blob], &std::env::temp_dir()) {
+        Err(error) if error.code == Code::NotFound => None,
+        files => files?.pop(),
+    };
+    let file = file.ok_or_else(|| missing_blob_error(blob))?;
+    let length = usize::try_from(file.metadata().map_err(read_error)?.len()).unwrap_or(usize::MAX);
+
+    // The footprint is known only after reading. A call must not wait while it holds memory, so it
+    // starts again if it needs more than there is.
+    let mut reserved = length.saturating_mul(COPIES);
+    allowance.check_footprint(reserved)?;
+    loop {
+        allowance.hold_blocking(reserved)?;
+        let mut bytes = vec![0; length];
+        file.read_exact_at(&mut bytes, 0).map_err(read_error)?;
+
+        let footprint = RequestType::submission().footprint(&bytes);
+        reserved = footprint.map_err(|error| invalid_blob_error(blob, &error))?;
+        allowance.check_footprint(reserved)?;
+        if allowance.try_hold(reserved).is_ok() {
+            return Ok(bytes.into());
+        }
+        drop(bytes);
+        allowance.release();
+    }
+}
+
+fn missing_blob_error(blob: Digest) -> Error {
+    Error::new(Code::FilesMissing, format!("blob {blob} of the submission is not in the catalog"))
+        .with_help("upload it with PutBlobs to the same namespace, and submit again")
+}
+
+fn invalid_blob_error(blob: Digest, cause: &dyn std::error::Error) -> Error {
+    Error::new(Code::Usage, format!("blob {blob} does not hold a SubmitRunRequest"))
+        .with_detail(cause.to_string())
+}
