@@ -14,18 +14,22 @@ pub fn oom_killer() -> MutexGuard<'static, ()> {
     OOM_KILLER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A cgroup with a 50 MB memory limit, if this user can create one.
+/// A cgroup with a memory limit, if this user can create one.
 pub struct MemoryCgroup(pub PathBuf);
 
 impl MemoryCgroup {
     pub fn create() -> MemoryCgroup {
-        let name = format!("dagmar-test-{}", std::process::id());
+        MemoryCgroup::with_limit("steps", 50_000_000)
+    }
+
+    pub fn with_limit(name: &str, bytes: u64) -> MemoryCgroup {
+        let name = format!("dagmar-test-{}-{name}", std::process::id());
         let mut created = [("memory", "memory.limit_in_bytes"), ("", "memory.max")].into_iter();
         let created = created.find_map(|(controller, limit)| {
             let group = PathBuf::from("/sys/fs/cgroup").join(controller).join(&name);
             fs::create_dir(&group).ok()?;
             let cgroup = MemoryCgroup(group);
-            fs::write(cgroup.0.join(limit), "50000000").ok().map(|()| cgroup)
+            fs::write(cgroup.0.join(limit), bytes.to_string()).ok().map(|()| cgroup)
         });
         require(created.is_some(), "root, to create a memory cgroup");
         created.expect("checked above")
